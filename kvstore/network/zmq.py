@@ -40,8 +40,8 @@ _forks = 0
 "How often this process was forked from another since this module was loaded: cheaper to ask than the process id."
 _EVENTS, _READABLE = int(zmq.EVENTS), int(zmq.POLLIN)
 _FROM = int(zmq.SRCFD)
-_ENCRYPTION = 64
-"""Bytes, at least, by which CURVE makes a frame longer."""
+_ENCRYPTION = 33
+"""Bytes by which CURVE makes a frame longer: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
 _NOBLOCK, _MORE, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.RCVMORE), int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
@@ -98,7 +98,9 @@ class ZmqTransport:
         for position, candidate in enumerate(candidates, start=1):
             try:
                 self._router.setsockopt(zmq.IPV6, "[" in candidate)
-                admit(self._router, secret_for(candidate, self._config))
+                secret = secret_for(candidate, self._config)
+                admit(self._router, secret)
+                self._limit_frames(self._router, encrypted=bool(secret))
                 self._router.bind(candidate)
                 return _real_endpoint(self._router)
             except zmq.ZMQError as error:
@@ -120,7 +122,7 @@ class ZmqTransport:
         return names
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
-        """Queue a message; frames of 64 KB and more must not change any more.
+        """Queue a message; large frames are not copied, and must not change any more.
 
         For a name given to `connect` it waits until the peer can be reached.
         """
@@ -228,7 +230,6 @@ class ZmqTransport:
             zmq.SNDHWM: 0,  # a ROUTER drops messages at its mark; credits bound what is in flight
             zmq.RCVHWM: 0,  # ZeroMQ 4.3.5 aborts the process when a peer that beats dies while the mark holds it back
             zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # a peer that stops reading must not fill our memory
-            zmq.MAXMSGSIZE: self._longest_frame + _ENCRYPTION,
             zmq.CONNECT_TIMEOUT: _CONNECT_MS,
             zmq.RECONNECT_IVL: _RECONNECT_MS,
             zmq.RECONNECT_IVL_MAX: _RECONNECT_MAX_MS,
@@ -248,6 +249,10 @@ class ZmqTransport:
         self._poller.register(socket, zmq.POLLIN)
         return socket
 
+    def _limit_frames(self, socket: zmq.Socket[bytes], encrypted: bool) -> None:
+        """Let ZeroMQ end a connection as soon as it announces a frame that is too long, and store nothing of it."""
+        socket.setsockopt(zmq.MAXMSGSIZE, self._longest_frame + (_ENCRYPTION if encrypted else 0))
+
     def _dial(self, name: str, chosen: str) -> None:
         secret = secret_for(chosen, self._config)
         if name in self._dealers:
@@ -255,6 +260,7 @@ class ZmqTransport:
         dealer = self._open(zmq.DEALER)
         dealer.setsockopt(zmq.IPV6, "[" in chosen)
         identify(dealer, secret)
+        self._limit_frames(dealer, encrypted=bool(secret))
         if self._watch:
             monitor = watch(dealer, zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED)
             self._poller.register(monitor, zmq.POLLIN)

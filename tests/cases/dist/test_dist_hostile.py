@@ -50,8 +50,6 @@ if TYPE_CHECKING:  # of the prelude that every worker's script begins with
 
 FLOOD = 100_000
 """At least so many frames are sent to each port."""
-FRAMES = 1 if os.environ.get("GRADKV_TEST_SIZE") == "small" else FLOOD
-"""After at least so many, memory is looked at without any time to give it back."""
 NO_PAGE = ["--page", "off"]
 ENV = {"KVSTORE_TRANSPORT": "tcp", "KVSTORE_CHUNK_ELEMENTS": "64"}
 
@@ -99,6 +97,16 @@ def hostile_messages(job: str, marker: Path, seed: int) -> list[list[bytes]]:
         ),
     ]  # fmt: skip
     return messages
+
+
+def flood(messages: list[list[bytes]]) -> list[list[bytes]]:
+    """Repeat messages until they have `FLOOD` frames. Long ones come last: they end the connection with all in it."""
+    return sorted(messages * -(-FLOOD // sum(map(len, messages))), key=lambda frames: len(frames[0]))
+
+
+def peak_memory(process: psutil.Process) -> int:
+    """The most bytes that a process has ever had in memory."""
+    return 1024 * int(re.findall(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())[0])
 
 
 def attack(endpoint: str, messages: list[list[bytes]]) -> None:
@@ -182,22 +190,19 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
         (root,) = job.processes("scheduler")[0].net_connections("tcp")[:1]
         config = Config(root_uri="127.0.0.1", root_port=root.laddr.port, num_workers=2, num_servers=2)
         scheduler = ask_job(config, 30.0).scheduler
-        messages = hostile_messages(scheduler.job, marker, seed)
-        messages *= -(-FRAMES // sum(map(len, messages)))
+        messages = flood(hostile_messages(scheduler.job, marker, seed))
         memory = {process: process.memory_info().rss for process in own}
         for host, port in listening:
             attack(f"tcp://{host}:{port}", messages)
         for host, port in listening:
             assert ask_status(f"tcp://{host}:{port}", 30.0).job == scheduler.job
-        assert all(process.memory_info().rss < before + 50e6 for process, before in memory.items())
-        for host, port in listening:
-            attack(f"tcp://{host}:{port}", messages * -(-FLOOD // sum(map(len, messages))))
         deadline, grown = time.monotonic() + 30.0, math.inf
         while grown >= 20e6:  # what has arrived takes memory until it is read
             assert time.monotonic() < deadline, f"a process keeps {grown / 1e6:.0f} MB more than before the attack"
             for host, port in listening:
                 assert ask_status(f"tcp://{host}:{port}", 30.0).job == scheduler.job
             grown = max(process.memory_info().rss - before for process, before in memory.items())
+        assert max(peak_memory(process) - before for process, before in memory.items()) < 50e6
         for name in ("crafted", "crafted.npz", "crafted.pt"):
             (job.folder / name).write_bytes(crafted_file(name, marker))
         job.tell("attacked")
@@ -212,8 +217,6 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
 def test_the_port_for_workers_elsewhere_stands_the_same(run_job: Any, tmp_path: Path) -> None:
     messages = hostile_messages("", tmp_path / "executed", seed=1)
     messages += [[bytes(Wire().encode(Attend(run=1, code=-9, leaves=leaves))[0])] for leaves in (False, True)]
-    messages *= -(-FLOOD // sum(map(len, messages)))
-    messages.sort(key=lambda frames: len(frames[0]))  # long ones end the connection, and what is under way in it
     env, options = {**ENV, "KVSTORE_SECRET": user_secret()}, [*NO_PAGE, "--elsewhere", "1", "--host", "127.0.0.1"]
     with run_job.start(train_beside_strangers, workers=2, servers=1, env=env, options=options) as job:
         launcher, deadline = psutil.Process(job.process.pid), time.monotonic() + 60
@@ -226,8 +229,8 @@ def test_the_port_for_workers_elsewhere_stands_the_same(run_job: Any, tmp_path: 
                 job.wait_for("ready1")
                 (port,) = [end.laddr.port for end in launcher.net_connections() if end.status == psutil.CONN_LISTEN]
                 before = launcher.memory_info().rss
-                attack(f"tcp://127.0.0.1:{port}", messages)
-                assert launcher.memory_info().rss < before + 50e6
+                attack(f"tcp://127.0.0.1:{port}", flood(messages))
+                assert peak_memory(launcher) < before + 50e6
                 job.tell("attacked")
                 assert joined.wait(30) == 0
             finally:

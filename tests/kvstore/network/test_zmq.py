@@ -355,3 +355,17 @@ def test_an_unclosed_transport_does_not_keep_the_process() -> None:
         "t = ZmqTransport(Config())\nt.connect('s', 'tcp://127.0.0.1:1')\nt.send('s', [bytes(1 << 20)])\n"
     )
     assert subprocess.run([sys.executable, "-c", script], timeout=PATIENCE, check=False).returncode == 0
+
+
+@pytest.mark.parametrize("endpoint", ["tcp://127.0.0.1:0", "ipc://*"], ids=["encrypted", "plain"])
+def test_a_frame_one_byte_too_long_ends_its_connection_and_is_not_stored(make: Make, endpoint: str) -> None:
+    server = make(CONFIG)
+    with contextlib.closing(ZmqTransport(CONFIG, watch=True)) as worker:
+        worker.connect("server-0", server.bind(endpoint))
+        worker.send("server-0", [bytes(CONFIG.limits.frame)])
+        assert len(collect(server, 1)[0][1][0]) == CONFIG.limits.frame
+        worker.send("server-0", [bytes(CONFIG.limits.frame + 1)])
+        end = time.monotonic() + PATIENCE
+        while not worker.broken():
+            assert len(server.receive(0.0)) == 0 and time.monotonic() < end
+            worker.receive(0.01)
