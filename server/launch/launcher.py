@@ -210,8 +210,8 @@ class _Launch:
         ends = [(process, exit_code(self.children[process])) for process in self.supervision.alive]
         # Of those that ended together, one that was killed is the cause rather than one that complained about it.
         for process, code in sorted(((p, c) for p, c in ends if c is not None), key=lambda end: end[1]):
-            if self.reception and (process, code) == (SCHEDULER, 0):
-                self._states()  # workers elsewhere may have failed, but not ended yet
+            if (process, code) == (SCHEDULER, 0):
+                self._states()  # it may have given up processes that have not ended
             left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == State.LEFT
             self._act(self.supervision.exited(process, code, now, self._suspended(), left))
         if self.reception:
@@ -247,7 +247,10 @@ class _Launch:
             self._act(self.supervision.signalled(self.signals.pop(0), time.monotonic()))
 
     def _states(self) -> dict[int, str]:
-        """Ask the scheduler for the `State` of each worker, by rank. If that is its last word, note the outcome."""
+        """Ask the scheduler for the `State` of each worker, by rank.
+
+        Notes which servers it has given up and, if this is its last word, the outcome of the job.
+        """
         deadline, runs = time.monotonic() + ANSWER, True
         while self.link and runs and time.monotonic() < deadline:
             runs = exit_code(self.children[SCHEDULER]) is None
@@ -256,6 +259,8 @@ class _Launch:
                     return dict.fromkeys(range(self.plan.workers), State.JOINING)
                 states = {p.rank: p.state for p in status.processes if p.role is Role.WORKER}
                 self.supervision.outcome = states if self.link.last_status else None
+                lost = [Process(p.role, p.rank) for p in status.processes if p.state == State.LOST]
+                self.supervision.lost_servers = [process for process in lost if process.role is Role.SERVER]
                 return states
         return {}
 

@@ -99,6 +99,7 @@ class Supervision:
     replaced: when workers were replaced.
     guests: how many workers are known to run on other machines.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
+    lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
     cut_short: the job did not run to its end, so those have to end too.
     """
 
@@ -116,6 +117,7 @@ class Supervision:
     replaced: list[float] = field(default_factory=list)
     guests: int = 0
     outcome: dict[int, str] | None = None
+    lost_servers: list[Process] = field(default_factory=list)
     cut_short: bool = False
     _deadline: float = math.inf
     _silent_until: float = math.inf
@@ -143,7 +145,8 @@ class Supervision:
         early = self.phase is Phase.STARTING
         listening = not early and any(other.role is Role.SCHEDULER for other in self.alive)
         actions: list[Action] = []
-        if self.phase not in (Phase.GRACE, Phase.OVER) and (code or early):
+        gave_up = process.role is Role.SCHEDULER and self.phase is Phase.RUNNING and bool(self.lost_servers)
+        if self.phase not in (Phase.GRACE, Phase.OVER) and (code or early or gave_up):
             actions = self._judge(process, code, now, suspended, left)
         if listening and not self.again:
             replaced = Restart(process) in actions
@@ -169,10 +172,13 @@ class Supervision:
         text = ended(process, code) + (" before the job had started" if early else "")
         if suspended and code > 0:
             text = f"{', '.join(map(str, suspended))} stood still, stopped by a signal; then {text}"
+        elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
+            text = f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
         if (process.role, code) == (Role.SCHEDULER, BEGIN_ANEW):
             text = "a lost worker cannot be replaced"
         exit_code = STOPPED - code if code < 0 else code or 1
-        if left or (process.role is Role.WORKER and self.outcome is not None):  # nobody misses it
+        was_done = left or (process.role is Role.WORKER and self.outcome is not None)
+        if was_done and not self.lost_servers:  # nobody misses it
             self.first_loss = self.first_loss or (text + " after it had left the job" * left, exit_code)
             return []
         halts = self._halts_the_job(process, code, suspended)
@@ -192,7 +198,7 @@ class Supervision:
 
     def _halts_the_job(self, process: Process, code: int, suspended: Sequence[Process]) -> bool:
         """Whether a running job has lost a server, the scheduler, or its last worker, which was killed."""
-        lost = (process, *(suspended if code > 0 else ()))
+        lost = (process, *self.lost_servers, *(suspended if code > 0 else ()))
         served = any(other.role is not Role.WORKER for other in lost) and code != WRONG_SETTINGS
         return self.phase is Phase.RUNNING and (served or (code < 0 and not self._others_train()))
 

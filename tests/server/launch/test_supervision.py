@@ -430,3 +430,13 @@ def test_nobody_is_replaced_in_a_job_that_is_over() -> None:
     supervision.outcome = {0: "lost", 1: "lost"}
     assert Restart(W1) not in supervision.failed_elsewhere(W1, 1, 1.0)
     assert supervision.exited(W0, 1, 1.0) == [report(W0, 1)]
+
+
+@pytest.mark.parametrize(("process", "code"), [(W1, 1), (SCHED, 0)])
+def test_a_job_starts_again_for_a_server_that_runs_but_cannot_be_reached(process: Process, code: int) -> None:
+    """A worker fails for lack of it, or the scheduler is cut off itself and ends when it has given up everybody."""
+    supervision = running(restarts=1, snapshots="saved")
+    supervision.lost_servers = [S0]
+    text = f"the scheduler could not reach server 0; then {ended(process, code)}; the whole job starts again"
+    assert supervision.exited(process, code, 40.0) == [Say(text)]
+    assert (supervision.again, supervision.restarts) == (True, 0)
