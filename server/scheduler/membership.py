@@ -65,6 +65,8 @@ class Membership:
         self._ended: list[tuple[str, Exited]] = []
         """What a launcher saw end before this scheduler knew of the job."""
         self._finish_at = math.inf
+        self._cut_off_at = -math.inf
+        """When this scheduler last found that it hears nobody."""
         self._told = ""
         self._told_at = -math.inf
 
@@ -99,7 +101,7 @@ class Membership:
     def tick(self, now: float) -> Iterable[Action]:
         """See `Machine`: gives up the dead, probes the silent, settles the overdue, tells joiners who is missing."""
         # Dropping a joiner costs nothing: if it lives, its next Register brings it back. So its place is freed early.
-        patience = {State.ACTIVE: self.config.dead_after, State.JOINING: 0.0}
+        patience = {State.ACTIVE: self._patience(now), State.JOINING: 0.0}
         dead = [process for process in self.live if process.is_dead(now, patience[process.state])]
         actions = self.remove(dead, State.LOST, now)
         silent = [process for process in self.live if process.needs_probe(now, self.config.heartbeat)]
@@ -107,6 +109,18 @@ class Membership:
         actions += self.answers(self._collective.tick(now))
         self.finished |= now >= self._finish_at
         return actions + self._tell_waiting(now)
+
+    def _patience(self, now: float) -> float:
+        """Return the seconds of silence after which an active process that cannot be reached is lost.
+
+        When all fall silent together, the scheduler's own link is the likely cause. If rounds go on without the
+        scheduler, it then waits as long as the others wait for it, and leaves them time to connect again afterwards.
+        """
+        dead_after = self.config.dead_after
+        hears_nobody = self.started and all(now - process.last_heard > dead_after / 2 for process in self.live)
+        if hears_nobody and self.config.min_workers and self.config.num_servers:
+            self._cut_off_at = now
+        return self.absence if now - self._cut_off_at < dead_after / 2 else dead_after
 
     def abandon(self, reason: str) -> list[Action]:
         """Tell everybody that the scheduler ends before the job does; else they would learn it after `dead_after`."""

@@ -169,3 +169,17 @@ def test_the_new_scheduler_learns_whether_rank_0_can_be_replaced(cluster: Any, p
     cluster.simulator.kill("worker-0")
     cluster.simulator.run(DEATH)
     assert bool(scheduler.begins_anew) == (not pushed)
+
+
+@pytest.mark.parametrize("heals", [True, False])
+def test_a_scheduler_that_hears_nobody_blames_its_own_link_for_a_while(cluster: Any, heals: bool) -> None:
+    simulator, scheduler = cluster.simulator, cluster.simulator.machine(SCHEDULER)
+    sums(cluster, push_and_pull(cluster.workers))
+    for number, name in enumerate([*cluster.servers, *(worker.name for worker in cluster.workers)]):
+        simulator.cut(SCHEDULER, name)
+        if heals:
+            simulator.at(simulator.now + 3 * DEATH + 0.4 * number, simulator.heal, SCHEDULER, name)
+    simulator.run(2 * DEATH)
+    assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
+    simulator.run(scheduler.absence)
+    assert (len(scheduler.gone), scheduler.finished) == ((0, False) if heals else (5, True))
