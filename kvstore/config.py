@@ -65,7 +65,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     smoothness: the loss's Lipschitz constant L, for the check of the learning rate.
     rate_limit: MB/s that a worker sends at most, and receives.
     snapshot_dir, snapshot_every: where servers write snapshots, '' for none, and after how many rounds; 0 for one every
-        half minute.
+        2 to 30 seconds, the sooner the smaller the model is.
     resume: from which snapshot workers go on: `launch --resume` sets it.
     trace: a file that gets all that servers and workers do in each round; see `kvstore.machines.trace`.
     log: the least level that is written: debug, info, warning, error or critical.

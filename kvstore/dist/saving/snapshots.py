@@ -37,8 +37,9 @@ from kvstore.values.state import VALUE
 
 log = logging.getLogger("kvstore")
 
-INTERVAL = 30.0
-"""Seconds between two snapshots, unless the user says after how many rounds."""
+SHORTEST_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0
+"""Seconds between two snapshots, unless the user says after how many rounds. Within these bounds, each megabyte of
+values makes it a second: a failure costs the rounds since the last snapshot, and a small model is cheap to write."""
 WRITING = 600.0
 """Seconds beyond the usual that servers have to write their files."""
 
@@ -55,8 +56,8 @@ class Snapshots:
         self._every = config.snapshot_every
         self._rank = machine.member.rank or 0
         self._on = on and bool(config.snapshot_dir)
-        self._next = 0.0
-        self._plan_next(rounds)
+        self._last_round, self._last_time = rounds, time.monotonic()
+        """When the last snapshot was due, or else this job began."""
         self._round, self._step_began = -1, 0.0
         """The rounds of this job before the current step, and the time of its first push."""
         self._pushed_in_step: set[Key] = set()
@@ -101,8 +102,8 @@ class Snapshots:
             # The optimizer has its state now. A trial tells at once what cannot be kept, and takes the memory for later
             # copies while the job still warms up: fresh pages cost more than the copying does.
             _logging_failure(number, lambda: [copy() for copy in self._replicated.values()])
-        if (number + 1 if self._every else self._step_began) >= self._next:
-            self._plan_next(number + 1)
+        if self._is_time(number + 1, keys, busy or leads):
+            self._last_round, self._last_time = number + 1, self._step_began
             self._announce(number + 1, busy)
 
     def _announce(self, number: int, busy: bool) -> None:
@@ -120,7 +121,7 @@ class Snapshots:
 
     def _warn_of_endless_step(self, key: Key) -> None:
         """A resumed job finds its place by the round, so there can be no second snapshot of the same one."""
-        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * INTERVAL:
+        if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * LONGEST_INTERVAL:
             self._step_began = math.inf
             log.warning(
                 "no snapshots while kv.round stands still: key %r has had fewer rounds than keys that are not pushed "
@@ -170,12 +171,14 @@ class Snapshots:
             requests.append(Request(server_address(server), message))
         self._writing = self._calls.start(f"snapshot of round {number}", requests, failed=failed, longer=WRITING)
 
-    def _plan_next(self, rounds: int) -> None:
-        """The next one is due at this number of rounds, or at this time."""
+    def _is_time(self, rounds: int, keys: Mapping[Key, DistKey], busy: bool) -> bool:
+        """Should a snapshot follow so many rounds? `busy`: the one before is being written."""
         if self._every:
-            self._next = (rounds // self._every + 1) * self._every
-        else:
-            self._next = time.monotonic() + INTERVAL
+            return rounds // self._every > self._last_round // self._every
+        seconds = self._step_began - self._last_time
+        if seconds >= LONGEST_INTERVAL:
+            return True
+        return not busy and seconds >= SHORTEST_INTERVAL and seconds >= sum(key.nbytes for key in keys.values()) / 1e6
 
 
 def _logging_failure(number: int, act: Callable[[], object]) -> None:
