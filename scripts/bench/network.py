@@ -47,6 +47,13 @@ class Network:
     def host(self, rank: int) -> str:
         return f"{self.name}-{rank}"
 
+    def address(self, rank: int) -> str:
+        return f"10.77.0.{rank + 10}"
+
+    def plug(self, rank: int, carries: bool) -> str:
+        """The command that joins a link to the bridge, or takes it off: then packets are lost, and nobody is told."""
+        return f"ip -n {self.hub} link set dev to{rank} {'master hub' if carries else 'nomaster'} up"
+
     def commands(self) -> Iterator[str]:
         yield f"ip netns add {self.hub}"
         yield f"ip -n {self.hub} link set dev lo up"
@@ -61,8 +68,8 @@ class Network:
                 yield f"ip -n {host} tuntap add uplink mode tap"
             else:
                 yield f"ip -n {self.hub} link add to{rank} type veth peer name uplink netns {host}"
-            yield f"ip -n {self.hub} link set dev to{rank} master hub up"
-            yield f"ip -n {host} address add 10.77.0.{rank + 10}/24 dev uplink"
+            yield self.plug(rank, carries=True)
+            yield f"ip -n {host} address add {self.address(rank)}/24 dev uplink"
             yield f"ip -n {host} link set dev uplink up"
             yield f"ip -n {host} link set dev lo up"
 

@@ -2,10 +2,11 @@
 
     python scripts/tools/chaos.py --seconds 300 --every 30
     python scripts/tools/chaos.py --role server --role scheduler --fault kill --seed 7
-    python scripts/tools/chaos.py --fault cut                       # as root, on Linux
+    python scripts/tools/chaos.py --fault cut --fault reset         # as root, on Linux
 
-A process is killed, stopped for some seconds, or `cut`: it goes on, but for some seconds its connections end at once,
-as often as it opens them anew.
+A process is killed, or for some seconds it is stopped, `cut` or `reset`. One that is cut goes on, but its link carries
+nothing and nobody is told; for that, every process runs in a network namespace of its own. The connections of one that
+is reset end at once, as often as it opens them anew. A process that takes the place of a harmed one is sound.
 
 Afterwards the same job runs undisturbed: for its speed, and where no worker was hit, for its weights, to which those of
 the disturbed one must be equal bit for bit.
@@ -18,6 +19,7 @@ import os
 import random
 import secrets
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -34,7 +36,10 @@ from typing import Any
 import click
 import psutil
 
-from kvstore.values.snapshot import latest_whole
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from kvstore.values.snapshot import complete, parts_in
+from scripts.bench.network import Network, execute, inside, made
 
 TRAINING = Path(__file__).with_name("chaos_training.py")
 SERVERS = 2
@@ -44,12 +49,20 @@ MORE = 20
 """Rounds that every worker has to do after a fault before the job counts as recovered, and that follow the last one."""
 STUCK = 180.0
 """Seconds after which a job that does not recover, or does not end, is given up."""
-KEPT_EVERY = 20
-"""Rounds from a snapshot to the next."""
-KINDS = ("kill", "stop", "cut")
+SNAPSHOT_AGE = 10.0
+"""Seconds of training by which the last snapshot may lie before the end. One is due every two seconds."""
+KINDS = ("kill", "stop", "cut", "reset")
 RANKS = {"worker": "DMLC_WORKER_ID", "server": "DMLC_SERVER_ID", "scheduler": ""}
 """Roles, and the variable that holds the rank of such a process."""
 SETTINGS = {"KVSTORE_DEAD_AFTER": str(DEAD_AFTER), "KVSTORE_KERNELS": "numpy", "KVSTORE_CHUNK_ELEMENTS": "32768"}
+ENTER_HOST = """
+import ctypes, os
+place = os.environ.get("DMLC_ROLE"), int(os.environ.get("DMLC_WORKER_ID") or os.environ.get("DMLC_SERVER_ID") or 0)
+if host := {hosts}.get(place):
+    with open("/run/netns/" + host) as namespace:
+        assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+"""
+"""As `sitecustomize`, which Python imports when it starts, this moves each process of a job to its host."""
 
 
 @dataclass(frozen=True)
@@ -82,6 +95,33 @@ def faults(seed: int, roles: Sequence[str], kinds: Sequence[str], workers: int) 
         yield together
 
 
+class Hosts:
+    """A host for each process of a job, each with a link that can be cut. The launcher is on the scheduler's."""
+
+    def __init__(self, workers: int) -> None:
+        counts = {"scheduler": 1, "server": SERVERS, "worker": workers}
+        self.places = [(role, rank) for role, count in counts.items() for rank in range(count)]
+        self.network = Network(f"chaos-{os.getpid()}", len(self.places))
+
+    def options(self, folder: Path) -> list[str]:
+        """Return the options of `launch` that spread a job over the hosts. They need a file in `folder`."""
+        hosts = {place: self.network.host(number) for number, place in enumerate(self.places)}
+        (folder / "sitecustomize.py").write_text(ENTER_HOST.format(hosts=hosts))
+        path = os.pathsep.join([str(folder), *filter(None, [os.environ.get("PYTHONPATH")])])
+        variables = ["--env", f"PYTHONPATH={path}", "--env", f"KVSTORE_SECRET={secrets.token_hex(16)}"]
+        return ["--host", self.network.address(0), "--transport", "tcp", *variables]
+
+    def set_link(self, fault: Fault, carries: bool) -> None:
+        execute([self.network.plug(self._number(fault), carries)])
+
+    def reset(self, fault: Fault) -> None:
+        """End the TCP connections that a host has now, as a router does that forgets them."""
+        execute([f"ss --net {self.network.host(self._number(fault))} --kill --tcp state connected"])
+
+    def _number(self, fault: Fault) -> int:
+        return self.places.index((fault.role, fault.rank))
+
+
 class Job:
     """A job that runs in `folder`, and what its workers have told of their rounds.
 
@@ -89,8 +129,10 @@ class Job:
     done again after a restart does not count.
     """
 
-    def __init__(self, folder: Path, workers: int, *training: object, total: int = 1 << 60) -> None:
-        self.folder, self.workers = folder, workers
+    def __init__(
+        self, folder: Path, workers: int, hosts: Hosts | None, *training: object, total: int = 1 << 60
+    ) -> None:
+        self.folder, self.workers, self.hosts = folder, workers, hosts
         self.done: dict[int, int] = {}
         self.rounds: list[tuple[int, float]] = []
         folder.mkdir(parents=True)
@@ -101,7 +143,8 @@ class Job:
         with (folder / "output").open("wb") as output:
             self.launcher = psutil.Popen(
                 [sys.executable, "-m", "kvstore.server", "launch", "-n", str(self.workers), "-s", str(SERVERS),
-                 "--restarts", "1000", "--snapshot-dir", str(folder / "snapshots"), "--snapshot-every", str(KEPT_EVERY),
+                 "--restarts", "1000", "--snapshot-dir", str(folder / "snapshots"),
+                 *(hosts.options(folder) if hosts else []),
                  "--", sys.executable, str(TRAINING), str(folder), *map(str, training)],
                 env={**os.environ, **SETTINGS}, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,
             )  # fmt: skip
@@ -122,13 +165,15 @@ class Job:
                 self.done[int(rank)] = int(number)
                 if not self.rounds or int(number) > self.rounds[-1][0]:
                     self.rounds.append((int(number), float(when)))
-            for fault, process in self.struck.items():
-                if fault.kind == "cut":
-                    end_connections(process)
-            if until():
-                return True
+            for fault, process in list(self.struck.items()):
+                if has_ended(process):
+                    self.mend(fault)
+                elif fault.kind == "reset" and self.hosts:
+                    self.hosts.reset(fault)
             if not running:
                 return False
+            if until():
+                return True
             time.sleep(0.02)
         return False
 
@@ -148,11 +193,24 @@ class Job:
             with suppress(psutil.Error):  # it has ended
                 place = process.environ()
                 if place.get("DMLC_ROLE") == fault.role and place.get(RANKS[fault.role], "0") == str(fault.rank):
-                    if fault.kind != "cut":  # `wait` does that, again and again
-                        process.suspend() if fault.kind == "stop" else process.kill()
-                    self.struck[fault] = process
+                    if fault.kind == "kill":
+                        process.kill()
+                    elif fault.kind == "stop":
+                        process.suspend()
+                    elif fault.kind == "cut" and self.hosts:
+                        self.hosts.set_link(fault, carries=False)
+                    self.struck[fault] = process  # `wait` resets its connections, again and again
                     return True
         return False
+
+    def mend(self, fault: Fault) -> None:
+        """End a fault, unless it has ended with its process."""
+        process = self.struck.pop(fault, None)
+        if process and fault.kind == "stop":
+            with suppress(psutil.NoSuchProcess):
+                process.resume()
+        elif process and fault.kind == "cut" and self.hosts:
+            self.hosts.set_link(fault, carries=True)
 
     def suffer(self, together: list[Fault]) -> float:
         """Do these faults, and wait until the job has recovered; return the longest time without a new round."""
@@ -160,10 +218,8 @@ class Job:
         ends = [(fault.later + fault.seconds, fault) for fault in together if fault.seconds]
         for at, fault in sorted([*((fault.later, fault) for fault in together), *ends], key=itemgetter(0)):
             self.wait(lambda: False, begin + at - time.monotonic())
-            if fault in self.struck:
-                process = self.struck.pop(fault)
-                with suppress(psutil.NoSuchProcess):
-                    process.resume()
+            if at > fault.later:
+                self.mend(fault)
             else:
                 self.wait(partial(self.strike, fault))
         self.struck.clear()
@@ -172,7 +228,7 @@ class Job:
 
     def finish(self, limit: float = STUCK) -> list[dict[str, Any]]:
         """Wait for the end, `limit` seconds at most; return what each rank found, of those that ended well."""
-        self.wait(lambda: self.launcher.poll() is not None, limit)
+        self.wait(lambda: False, limit)
         self.close()
         return [json.loads(path.read_text()) for path in sorted(self.folder.glob("result-*"))]
 
@@ -184,26 +240,27 @@ class Job:
         if self.launcher.poll() is None:
             self.launcher.terminate()
             self.launcher.wait(120)
+        self._told.close()
 
 
-def end_connections(process: psutil.Process) -> None:
-    """End the TCP connections that a process has now, as a router does that forgets them. Only root can."""
-    with suppress(psutil.Error):  # it has ended
-        ports = {connection.laddr.port for connection in process.net_connections("tcp")}
-        if ports:
-            chosen = " or ".join(f"sport = :{port}" for port in ports)
-            subprocess.run(["ss", "-KtH", "state", "connected", f"( {chosen} )"], capture_output=True, check=True)
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
 
 
 def wrong(job: Job, found: list[dict[str, Any]]) -> list[str]:
     if job.launcher.returncode or len(found) < job.workers:
         return [f"exit code {job.launcher.returncode}, {len(found)} of {job.workers} workers ended well"]
-    snapshot = latest_whole(job.folder / "snapshots").round
+    snapshot = max((written.round for written in complete(parts_in(job.folder / "snapshots"))), default=0)
+    round_seconds = statistics.median(end - begin for (_, begin), (_, end) in pairwise(job.rounds))
+    is_stale = (job.total - snapshot) * round_seconds > SNAPSHOT_AGE
     return [
         *(["the ranks ended with different weights"] if len({rank["weights"] for rank in found}) > 1 else []),
         *(["rounds were lost or counted twice"] if not all(rank["counted once"] for rank in found) else []),
         *(["the weights are far from the goal"] if not all(rank["learnt"] for rank in found) else []),
-        *([f"the last snapshot is of round {snapshot}"] if snapshot < job.total - 5 * KEPT_EVERY else []),
+        *([f"the last snapshot is of round {snapshot}"] if is_stale else []),
     ]
 
 
@@ -225,13 +282,15 @@ def main(
     """Disturb a job; exit with 1 if a value is wrong or the job did not end well."""
     seed = secrets.randbits(32) if seed is None else seed
     print(f"--seed {seed}", flush=True)
-    if "cut" in kinds:
+    hosts = Hosts(workers) if {"cut", "reset"} & set(kinds) else None
+    if hosts:
         if os.geteuid():
-            raise click.UsageError("only root can end the connections of a process: leave out --fault cut")
-        SETTINGS["KVSTORE_TRANSPORT"] = "tcp"
+            raise click.UsageError("only root can harm the link of a process: leave out --fault cut and --fault reset")
+        click.get_current_context().with_resource(made(hosts.network))
+        click.get_current_context().with_resource(inside(hosts.network.host(0)))
     kept, chance = folder or Path(tempfile.mkdtemp(prefix="chaos-")), random.Random(seed)
     longest, hit = dict[str, float](), set[str]()
-    with closing(Job(kept / "disturbed", workers, compression, step_time)) as job:
+    with closing(Job(kept / "disturbed", workers, hosts, compression, step_time)) as job:
         job.recover()
         begin = time.monotonic()
         for together in faults(seed, roles, kinds, workers):
@@ -250,7 +309,7 @@ def main(
 
     comparable = "worker" not in hit and compression == "none"
     total = job.total if comparable else 500  # enough for its speed
-    calm = Job(kept / "undisturbed", workers, compression, step_time, total=total)
+    calm = Job(kept / "undisturbed", workers, hosts, compression, step_time, total=total)
     reference = calm.finish(STUCK + time.monotonic() - begin)
     faulty += [f"undisturbed: {text}" for text in wrong(calm, reference)]
     share = job.speed() / calm.speed()

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import os
-import shutil
+import math
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 from itertools import islice
 from pathlib import Path
 
-import psutil
 import pytest
 
+from kvstore.errors import KVStoreError
+from scripts.bench.network import inside, made
 from scripts.tools import chaos
 
 
@@ -22,25 +24,62 @@ def test_a_seed_gives_the_same_faults() -> None:
     )
     assert first == again != other
     drawn = {(fault.role, fault.rank, fault.kind) for together in first for fault in together}
-    assert len(drawn) == 15, "3 workers and 2 servers, each kind"
+    assert len(drawn) == 20, "3 workers and 2 servers, each kind"
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ss") is None, reason="only root can, by the command ss")
-def test_connections_of_a_process_that_is_cut_off_end() -> None:
-    program = "import socket, sys; socket.create_connection(('127.0.0.1', int(sys.argv[1]))).recv(1)"
-    with (
-        socket.create_server(("127.0.0.1", 0)) as server,
-        subprocess.Popen([sys.executable, "-c", program, str(server.getsockname()[1])]) as process,
-        server.accept()[0] as connection,
-        pytest.raises(ConnectionResetError),
-    ):
-        connection.settimeout(20)
-        chaos.end_connections(psutil.Process(process.pid))
-        connection.recv(1)
+@pytest.fixture
+def hosts() -> Iterator[chaos.Hosts]:
+    hosts = chaos.Hosts(workers=2)
+    with ExitStack() as until_the_end:
+        try:
+            until_the_end.enter_context(made(hosts.network))
+        except (KVStoreError, FileNotFoundError) as error:
+            pytest.skip(f"needs root, network namespaces and iproute2: {error}")
+        until_the_end.enter_context(inside(hosts.network.host(0)))
+        yield hosts
+
+
+@pytest.mark.processes
+def test_the_connections_of_a_host_that_is_reset_end(hosts: chaos.Hosts) -> None:
+    with socket.create_server((hosts.network.address(0), 0)) as server:
+        with inside(hosts.network.host(1)):
+            client = socket.create_connection(server.getsockname(), 20)
+        with client, server.accept()[0] as connection, pytest.raises(ConnectionResetError):
+            connection.settimeout(20)
+            hosts.reset(chaos.Fault("server", 0, "reset", 1.0))
+            connection.recv(1)
+
+
+@pytest.mark.processes
+def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
+    hosts: chaos.Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(chaos.SETTINGS, "KVSTORE_DEAD_AFTER", "3")
+    monkeypatch.setitem(chaos.SETTINGS, "KVSTORE_HEARTBEAT", "0.25")
+    with closing(chaos.Job(tmp_path / "job", 2, hosts, "none", 0.02)) as job:
+        job.recover()
+        assert job.strike(chaos.Fault("server", 0, "cut", math.inf))
+        assert job.wait(lambda: "the whole job starts again" in (job.folder / "output").read_text(), 30.0)
+        job.end_at(job.rounds[-1][0] + chaos.MORE)
+        assert chaos.wrong(job, job.finish()) == []
+    assert "the scheduler could not reach server" in (job.folder / "output").read_text()
 
 
 def test_a_job_that_lost_a_server_ends_with_the_weights_of_an_undisturbed_one(tmp_path: Path) -> None:
-    options = ["--seconds", "1", "--every", "0.5", "--role", "server", "--fault", "kill", "--workers", "2"]
+    options = [
+        "--seconds",
+        "5",
+        "--every",
+        "3.7",
+        "--step-time",
+        "0.03",
+        "--role",
+        "server",
+        "--fault",
+        "kill",
+        "--workers",
+        "2",
+    ]
     argv = [sys.executable, chaos.__file__, *options, "--seed", "3", "--folder", str(tmp_path / "kept")]
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
     assert ended.returncode == 0, ended.stderr
@@ -48,4 +87,5 @@ def test_a_job_that_lost_a_server_ends_with_the_weights_of_an_undisturbed_one(tm
     assert lines[0] == "--seed 3"
     assert "kill server" in lines[1] and "s without a round" in lines[1]
     assert "weights equal to those of an undisturbed run, bit for bit: yes" in lines
-    assert "the whole job starts again" in (tmp_path / "kept" / "disturbed" / "output").read_text()
+    output = (tmp_path / "kept" / "disturbed" / "output").read_text()
+    assert "the whole job starts again" in output and "going on from the snapshot" in output, "which nobody asked for"

@@ -261,6 +261,9 @@ class Simulator:
         events = list(islice(reversed(self._story), last))[::-1]
         return "\n".join([f"seed {self.seed}; the last {len(events)} events:", *map(str, events)])
 
+    def forget_story(self) -> None:
+        self._story.clear()
+
     def note(self, node: str, arrow: str = "", peer: str = "", message: Message | None = None) -> None:
         """Add an event to the story."""
         self._story.append(_Event(self.now, node, arrow, peer, message))
