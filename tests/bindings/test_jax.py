@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from kvstore.errors import ConfigError, NotSupportedError
-from tests.test_pages import programs, run_job
+from tests.docs.test_pages import programs, run_job
 
 __all__ = ["run_job"]
 

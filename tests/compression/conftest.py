@@ -24,7 +24,7 @@ from kvstore.compression.kernels import choose as kernels
 from kvstore.compression.kernels import cuda as cuda_text
 from kvstore.compression.registry import codec_named
 
-SHIM = Path(__file__).resolve().parent / "kernels"
+SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"
 TWINS = [
     "numba",
     pytest.param("cuda_on_host", marks=pytest.mark.processes),  # starts a compiler
@@ -143,7 +143,7 @@ class FilesOnHost:
             text, built = self.folder / f"{file}.cu", self.folder / f"{file}.so"
             text.write_text(cuda_text.source(file))
             command = [*self.compiler, "-std=c++17", "-O2", "-ffp-contract=off", "-shared", "-fPIC", f"-I{SHIM}"]
-            command += [f'-DCUDA_TEXT="{text}"', "-o", str(built), str(SHIM / "cuda_file_on_host.cpp")]
+            command += [f'-DCUDA_TEXT="{text}"', "-o", str(built), str(SHIM / "file_on_host.cpp")]
             done = subprocess.run(command, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stderr
             self.libraries[file] = ctypes.CDLL(str(built))

@@ -1,4 +1,4 @@
-"""Gradients on their way: who changes one then is told. The rest of their life is in test_torch_optimizer.py."""
+"""Gradients on their way: who changes one then is told. The rest of their life is in test_optimizer.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One worker's rounds, message by message; whole jobs are in tests/server/gossip_clusters/."""
+"""One worker's rounds, message by message; whole jobs are in tests/server/gossip/clusters/."""
 
 from __future__ import annotations
 

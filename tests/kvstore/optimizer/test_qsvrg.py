@@ -1,4 +1,4 @@
-"""Settings of QSVRG on a store of one worker; `cases/test_qsvrg_cases.py` trains on real data in a real job."""
+"""Settings of QSVRG on a store of one worker; `cases/codecs/test_qsvrg.py` trains on real data in a real job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rounds from the first to the last; messages about them are in test_gossip_coordinator."""
+"""Rounds from the first to the last; messages about them are in test_coordinator.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.network.gossip_messages import Agreed, Finish, Gather, Outcome, Ready, Result
 from kvstore.network.messages import AskStatus, Beat, Status
-from tests.server.gossip_clusters.gossip_driver import Driver
+from tests.server.gossip.clusters.gossip_driver import Driver
 
 
 def finish(job: Driver, rank: int, result: Result | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Settings that differ, and the way to a model; the coordinator's answers are in test_gossip_coordinator."""
+"""Settings that differ, and the way to a model; the coordinator's answers are in test_coordinator.py."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from tests.test_examples import run
+from tests.scripts.test_examples import run
 
 PROGRAM = """
 import sys, urllib.request

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_examples import run_program
+from tests.scripts.test_examples import run_program
 
-README = Path(__file__).resolve().parents[1] / "README.md"
+README = Path(__file__).resolve().parents[2] / "README.md"
 PROGRAMS = re.findall(r"^    # train\.py +(.+)\n((?:    .*\n|\n)+)", README.read_text(), re.MULTILINE)
 
 

@@ -15,7 +15,7 @@ from kvstore.network.messages import Exited
 from kvstore.network.wire import Wire
 from kvstore.server.scheduler.membership import Membership
 from kvstore.terms import Role
-from tests.server.clusters.test_cluster_elastic import DEATH, ELEMENTS, join, push_and_pull, sums
+from tests.server.clusters.test_elastic import DEATH, ELEMENTS, join, push_and_pull, sums
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]

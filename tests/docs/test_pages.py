@@ -21,7 +21,7 @@ from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def programs(page: str) -> list[str]:

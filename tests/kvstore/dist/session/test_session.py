@@ -23,7 +23,7 @@ from kvstore.network.messages import (
 )
 from kvstore.network.messages import Pull as PullMessage
 from kvstore.terms import Frame
-from tests.kvstore.dist.session_driver import LOST, Harness, failed, pull, push, values
+from tests.kvstore.dist.session.driver import LOST, Harness, failed, pull, push, values
 from tests.simulator.invariants import check
 
 

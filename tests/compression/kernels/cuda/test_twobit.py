@@ -1,4 +1,4 @@
-"""The launcher: on a device, and as far as it goes without one (its text is checked in test_cuda_text)."""
+"""The launcher: on a device, and as far as it goes without one (its text is checked in test_text.py)."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_examples import ROOT, run_program
+from tests.scripts.test_examples import ROOT, run_program
 
 PAGES = ("torch", "local_steps", "fsdp2", "start")
 TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)

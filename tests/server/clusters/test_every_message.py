@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.server.clusters.test_cluster_elastic import DEATH, ELEMENTS, push_and_pull, sums
-from tests.server.clusters.test_cluster_scheduler import restart
+from tests.server.clusters.test_elastic import DEATH, ELEMENTS, push_and_pull, sums
+from tests.server.clusters.test_scheduler import restart
 
 MakeCluster = Callable[..., Any]
 Strike = Callable[[Any], object]

@@ -28,9 +28,9 @@ from kvstore.network.gossip_messages import (
 )
 from kvstore.network.messages import Ack, AskStatus, Barrier, Beat, Exited, Leave, Message, Register, Roster
 from kvstore.terms import Role
-from tests.server.gossip_clusters.gossip_cluster import GossipCluster
-from tests.server.gossip_clusters.gossip_cluster import Model as Values
-from tests.server.gossip_clusters.gossip_driver import Driver, settings
+from tests.server.gossip.clusters.gossip_cluster import GossipCluster
+from tests.server.gossip.clusters.gossip_cluster import Model as Values
+from tests.server.gossip.clusters.gossip_driver import Driver, settings
 from tests.simulator.invariants import check
 
 
