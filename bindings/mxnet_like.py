@@ -6,7 +6,7 @@
     mx.lr_scheduler      `FactorScheduler(...)` and the other three, for `lr_scheduler=` of an optimizer
     mx.cpu               names of devices, all of which are this host
 
-Nothing else: no operators, no `gluon`, no `Module`. docs/from_mxnet.md goes through the calls one by one.
+Nothing else: no operators, no `gluon`, no `Module`. docs/coming_from/mxnet.md goes through the calls one by one.
 """
 
 from __future__ import annotations

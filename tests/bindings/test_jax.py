@@ -69,7 +69,7 @@ def test_bfloat16_is_exact(jax: Any, make_job: Any) -> None:
 
 
 def test_the_program_on_the_page_learns(jax: Any, run_job: Any) -> None:
-    (code,) = programs("jax.md")
+    (code,) = programs("how_to/jax.md")
     for (text,) in run_job(code):
         assert float(text.removeprefix("loss ")) < 0.1  # 10 at first
 

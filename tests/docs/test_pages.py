@@ -52,11 +52,11 @@ def run_job(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_the_first_job_sums(run_job: Any) -> None:
-    assert run_job(programs("start.md")[0]) == [["the sum is [3. 3. 3.]"]] * 2
+    assert run_job(programs("begin/start.md")[0]) == [["the sum is [3. 3. 3.]"]] * 2
 
 
 def test_the_residual_is_what_its_picture_shows() -> None:
-    (code,) = programs("concepts.md")
+    (code,) = programs("begin/concepts.md")
     assert run(code) == ["[0. 0.]", "[0.5 0.5]", "[0. 0.]", "[0.5 0.5]"]
     drawn = re.findall(r"sends ([\d.]+),.*?keeps ([\d.]+)", (ROOT / "docs/pictures/residual.svg").read_text())
     assert drawn == [("0", "0.3"), ("0.5", "0.1"), ("0", "0.4"), ("0.5", "0.2")]
@@ -64,7 +64,7 @@ def test_the_residual_is_what_its_picture_shows() -> None:
 
 def test_a_codec_of_ones_own(run_job: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server imports it from the folder in which it was started."""
-    codec, program = programs("write_a_codec.md")
+    codec, program = programs("how_to/write_a_codec.md")
     (tmp_path / "scale8.py").write_text(codec)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])

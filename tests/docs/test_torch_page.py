@@ -10,7 +10,7 @@ import pytest
 
 from tests.scripts.test_examples import ROOT, run_program
 
-PAGES = ("torch", "local_steps", "fsdp2", "start")
+PAGES = ("how_to/torch", "how_to/local_steps", "how_to/fsdp2", "begin/start")
 TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
 PROGRAMS = [
     textwrap.dedent(block) for block in re.findall(r"(?:^    .*\n|^\n)+", TEXT, re.M) if "import torch" in block

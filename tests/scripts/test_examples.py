@@ -105,7 +105,7 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
 
 def test_the_page_about_hugging_face_shows_lines_of_the_example() -> None:
     example = (ROOT / "scripts/examples/lora.py").read_text().replace("  # fmt: skip", "").splitlines()
-    page = (ROOT / "docs/huggingface.md").read_text().split("In a loop of your own")[0]
+    page = (ROOT / "docs/how_to/huggingface.md").read_text().split("In a loop of your own")[0]
     shown = re.findall("^    (?!.*\\.\\.\\.)(.+)", page, re.MULTILINE)
     assert len(shown) == 7
     assert set(shown) <= set(example)

@@ -1,4 +1,4 @@
-"""Training by gossip, all workers in one process: the script that makes the table of docs/gossip.md."""
+"""Training by gossip, all workers in one process: the script that makes the table of docs/how_to/gossip.md."""
 
 from __future__ import annotations
 
