@@ -14,6 +14,7 @@ from inspect import getsourcefile, getsourcelines, unwrap
 from pathlib import Path
 from typing import Any
 
+from docutils import nodes
 from pygments import highlight
 from pygments.formatters import HtmlFormatter
 from pygments.lexers import TextLexer, get_lexer_for_filename
@@ -32,9 +33,9 @@ def placed(text: str, folder: Path) -> str:
 
     def place(link: re.Match[str]) -> str:
         target = Path(os.path.normpath(folder / link[2]))
-        page = DOCS / target.name.lower() if target.parent == ROOT else target
+        page = DOCS / "project" / target.name.lower() if target.parent == ROOT else target
         page = DOCS / "index.md" if page.name == "readme.md" else page
-        if page.parent in (DOCS, DOCS / "pictures") and page.is_file():
+        if page.is_relative_to(DOCS) and page.suffix in (".md", ".png", ".svg") and page.is_file():
             text = (
                 "" if link[1] in (link[2], target.name) else link[1]
             )  # where it is empty, Sphinx takes the page's title
@@ -88,17 +89,25 @@ def linkcode_resolve(domain: str, info: dict[str, str]) -> str | None:
     return f"source/{shown(path)}.html#line-{line}"
 
 
+def relate_source_links(app: Sphinx, document: nodes.document, docname: str) -> None:
+    """Links to `source/` are made from the site's root, but a browser follows them from the page's folder."""
+    for link in document.findall(nodes.reference):
+        if link.get("refuri", "").startswith("source/"):
+            link["refuri"] = "../" * docname.count("/") + link["refuri"]
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     """Called by Sphinx."""
 
     def read(app: Sphinx, docname: str, content: list[str]) -> None:
-        content[0] = placed(content[0], DOCS)
+        content[0] = placed(content[0], (DOCS / docname).parent)
 
     def read_included(app: Sphinx, path: Path, docname: str, content: list[str]) -> None:
         content[0] = placed(content[0], (DOCS / path).resolve().parent)
 
     app.connect("source-read", read)
     app.connect("include-read", read_included)
+    app.connect("doctree-resolved", relate_source_links)
     app.connect("html-collect-pages", source_pages)
     app.config.linkcode_resolve = linkcode_resolve
     app.config.myst_url_schemes = {
