@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Model
+from tests.server.gossip.clusters.cluster import GossipCluster, Model
 
 GOSSIP = ("--gossip",)
 PATIENT = {"KVSTORE_HEARTBEAT": "5", "KVSTORE_DEAD_AFTER": "20"}

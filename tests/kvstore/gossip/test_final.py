@@ -14,8 +14,8 @@ from kvstore.machines.machine import SCHEDULER
 from kvstore.network.gossip_messages import Fetch, Finish, Gather, Model, ModelEntry, Ready
 from kvstore.network.wire import Wire
 from kvstore.values.dtypes import NDArray
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Trainer
-from tests.server.gossip.clusters.gossip_cluster import Model as Values
+from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
+from tests.server.gossip.clusters.cluster import Model as Values
 from tests.simulator.network import Faults
 
 

@@ -12,7 +12,7 @@ from kvstore.machines.machine import SCHEDULER
 from kvstore.machines.member import MemberState
 from kvstore.network.gossip_messages import Ready
 from kvstore.network.messages import Pull, SetCompression
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Trainer
+from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 
 
 def barrier(one: Trainer) -> Handle:

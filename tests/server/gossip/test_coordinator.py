@@ -26,7 +26,7 @@ from kvstore.network.messages import (
 from kvstore.server.gossip.workers import Phase
 from kvstore.server.scheduler.process import State
 from kvstore.terms import Role
-from tests.server.gossip.clusters.gossip_driver import Driver, settings, speed
+from tests.server.gossip.clusters.driver import Driver, settings, speed
 
 
 def failure(job: Driver, node: str) -> tuple[str, str]:

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.network.gossip_messages import Agreed, Finish, Gather, Outcome, Ready, Result
 from kvstore.network.messages import AskStatus, Beat, Status
-from tests.server.gossip.clusters.gossip_driver import Driver
+from tests.server.gossip.clusters.driver import Driver
 
 
 def finish(job: Driver, rank: int, result: Result | None = None) -> None:

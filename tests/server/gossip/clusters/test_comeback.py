@@ -7,7 +7,7 @@ import msgspec
 from kvstore.network.messages import Beat, Exited, Failed, Start
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.terms import Role
-from tests.server.gossip.clusters.gossip_driver import Driver
+from tests.server.gossip.clusters.driver import Driver
 
 
 def test_task_that_a_late_enter_brought_is_repeated() -> None:

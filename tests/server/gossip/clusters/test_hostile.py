@@ -28,9 +28,9 @@ from kvstore.network.gossip_messages import (
 )
 from kvstore.network.messages import Ack, AskStatus, Barrier, Beat, Exited, Leave, Message, Register, Roster
 from kvstore.terms import Role
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster
-from tests.server.gossip.clusters.gossip_cluster import Model as Values
-from tests.server.gossip.clusters.gossip_driver import Driver, settings
+from tests.server.gossip.clusters.cluster import GossipCluster
+from tests.server.gossip.clusters.cluster import Model as Values
+from tests.server.gossip.clusters.driver import Driver, settings
 from tests.simulator.invariants import check
 
 

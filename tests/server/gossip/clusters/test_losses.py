@@ -13,7 +13,7 @@ from kvstore.network.gossip_messages import Exchange, Exchanged
 from kvstore.network.messages import Message
 from kvstore.network.wire import Wire
 from kvstore.values.dtypes import NDArray
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Model
+from tests.server.gossip.clusters.cluster import GossipCluster, Model
 from tests.simulator.network import Faults
 
 

@@ -15,7 +15,7 @@ import pytest
 from kvstore.network.wire import Wire
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.values.dtypes import NDArray
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Model, Trainer
+from tests.server.gossip.clusters.cluster import GossipCluster, Model, Trainer
 from tests.simulator.network import Faults
 
 WORKERS = 5

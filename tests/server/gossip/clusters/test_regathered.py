@@ -16,7 +16,7 @@ from kvstore.errors import PeerLostError
 from kvstore.machines.handle import Handle
 from kvstore.network.wire import Wire
 from kvstore.server.gossip.coordinator import Coordinator
-from tests.server.gossip.clusters.gossip_cluster import GossipCluster, Model, Trainer
+from tests.server.gossip.clusters.cluster import GossipCluster, Model, Trainer
 from tests.simulator.network import Faults
 
 HARSH = Faults(delay=(0.001, 0.05), stall=0.08, disconnect=0.08, duplicate=0.08)
