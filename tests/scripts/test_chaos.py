@@ -66,20 +66,8 @@ def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
 
 
 def test_a_job_that_lost_a_server_ends_with_the_weights_of_an_undisturbed_one(tmp_path: Path) -> None:
-    options = [
-        "--seconds",
-        "5",
-        "--every",
-        "3.7",
-        "--step-time",
-        "0.03",
-        "--role",
-        "server",
-        "--fault",
-        "kill",
-        "--workers",
-        "2",
-    ]
+    options = ["--seconds", "5", "--every", "3.7", "--step-time", "0.03", "--workers", "2"]
+    options += ["--role", "server", "--fault", "kill"]
     argv = [sys.executable, chaos.__file__, *options, "--seed", "3", "--folder", str(tmp_path / "kept")]
     ended = subprocess.run(argv, capture_output=True, text=True, timeout=300, check=False)
     assert ended.returncode == 0, ended.stderr

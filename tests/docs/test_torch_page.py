@@ -1,0 +1,34 @@
+"""The programs for PyTorch on pages of docs/ run as their first lines say, and learn."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.scripts.test_examples import ROOT, run_program
+
+PAGES = ("how_to/torch", "how_to/local_steps", "how_to/fsdp2", "begin/start")
+TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
+PROGRAMS = [
+    textwrap.dedent(block) for block in re.findall(r"(?:^    .*\n|^\n)+", TEXT, re.M) if "import torch" in block
+]
+
+
+@pytest.mark.parametrize("number", range(8))
+def test_program(number: int, tmp_path: Path, preloaded: list[str]) -> None:
+    first, code = PROGRAMS[number].strip().split("\n", 1)
+    path = tmp_path / "train.py"
+    path.write_text(code)
+    output = run_program(first.removeprefix("# "), path, preloaded)
+    # Workers write to one stream: their lines may run into each other.
+    last = [line for line in output.splitlines() if "epoch" not in line]
+    losses = re.findall(r"loss (\d\.\d{4})", "\n".join(last))
+    assert len(losses) == int(re.findall(r"(?:-n|--nproc-per-node) (\d)", first)[0]), output
+    assert all(float(loss) < 0.1 for loss in losses)  # 10 at first
+
+
+def test_all_programs_are_run() -> None:
+    assert len(PROGRAMS) == 8

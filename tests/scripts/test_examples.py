@@ -1,0 +1,122 @@
+"""Every example runs as its first lines say, in a small size, and learns something."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import save_file
+
+ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
+SMALL = {
+    "lstm.py": ["--epochs", "2", "--warm", "1", "--steps", "4"],
+    "transformer.py": ["25", "32"],
+    "lora.py": ["10", "tiny"],
+}
+MAX_LINES = 80
+
+
+def run(*command: str, timeout: float = 300, kernels: str = "numpy", folder: Path = ROOT) -> str:
+    """The output of a script that starts a job in `folder`; it has to end well, within `timeout` seconds.
+
+    `kernels`: others than NumPy's take each process two seconds of processor time to load.
+    """
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
+    process = subprocess.Popen(
+        [sys.executable, *command], cwd=folder, text=True,
+        env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels},
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+    )  # fmt: skip
+    try:
+        output, _ = process.communicate(timeout=timeout)
+    finally:
+        if process.poll() is None:
+            os.killpg(process.pid, signal.SIGTERM)  # the launcher then ends the rest of its job
+            process.wait()
+    assert process.returncode == 0, output
+    return output
+
+
+def run_program(line: str, program: Path, python: list[str], **options: Any) -> str:
+    """The output of a program that a page calls train.py, started as `line` there says; options are those of `run`."""
+    name, *arguments, last = shlex.split(line)
+    assert last == "train.py"
+    if name == "torchrun":
+        launch = [*python[1:], "-m", "torch.distributed.run", "--standalone", *arguments, "--no-python"]
+    else:
+        assert (name, arguments.pop()) == ("kvstore-server", "python")
+        launch = ["-m", "kvstore.server", *arguments]
+    return run(*launch, *python, str(program), **options)
+
+
+def write_language_model(folder: Path) -> None:
+    """Write a GPT-2 of one layer, whose tokens are bytes, as Hugging Face's `from_pretrained` reads it."""
+    width, text = 32, 384
+    config = {"model_type": "gpt2", "vocab_size": text, "n_positions": 64, "n_embd": width, "n_layer": 1, "n_head": 2}
+    shapes: dict[str, tuple[int, ...]] = {"wte.weight": (text, width), "wpe.weight": (64, width)}
+    layers = {"attn.c_attn": (1, 3), "attn.c_proj": (1, 1), "mlp.c_fc": (1, 4), "mlp.c_proj": (4, 1)}
+    for name, (inputs, outputs) in layers.items():
+        shapes |= {f"h.0.{name}.weight": (inputs * width, outputs * width), f"h.0.{name}.bias": (outputs * width,)}
+    generator = np.random.default_rng(0)
+    weights = {name: generator.normal(0, 0.3, shape).astype(np.float32) for name, shape in shapes.items()}
+    for name in ("h.0.ln_1", "h.0.ln_2", "ln_f"):
+        weights |= {f"{name}.weight": np.ones(width, np.float32), f"{name}.bias": np.zeros(width, np.float32)}
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(config))
+    (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "ByT5Tokenizer"}')
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
+    path = ROOT / "scripts" / "examples" / name
+    text = path.read_text()
+    assert len(text.splitlines()) < MAX_LINES
+    job = ["--gossip", "-n", "2"] if name == "gossip.py" else ["-n", "2", "-s", "2"]
+    assert f"\nkvstore-server launch {' '.join(job)} -- python scripts/examples/{name}" in text
+    if "peft" in text:
+        if not find_spec("peft"):  # to import it here would cost more than the example
+            pytest.skip("Hugging Face's peft is not installed: pip install '.[huggingface]' in a clone")
+        write_language_model(tmp_path / "tiny")
+    launch = ["-m", "kvstore.server", "launch", *job, "--", *preloaded, str(path)]
+    output = run(*launch, *SMALL.get(name, ["4"]), folder=tmp_path)
+    if name == "lora.py":
+        before, after = re.findall(r"loss (\d\.\d+) before, (\d\.\d+) after", output)[0]
+        assert float(after) < float(before) - 0.02
+    elif name == "transformer.py":
+        assert float(re.findall(r"step 25: loss (\d\.\d+)", output)[0]) < 4  # log(256) is what a guess costs
+    elif name == "lstm.py":
+        first, second = re.findall(r"loss (\d\.\d+)", output)
+        assert float(second) < float(first) < 4.8  # log(128) is what a guess costs
+    else:
+        assert float(re.findall(r"accuracy (0\.\d+)", output)[0]) > 0.7
+
+
+def test_the_page_about_hugging_face_shows_lines_of_the_example() -> None:
+    example = (ROOT / "scripts/examples/lora.py").read_text().replace("  # fmt: skip", "").splitlines()
+    page = (ROOT / "docs/how_to/huggingface.md").read_text().split("In a loop of your own")[0]
+    shown = re.findall("^    (?!.*\\.\\.\\.)(.+)", page, re.MULTILINE)
+    assert len(shown) == 7
+    assert set(shown) <= set(example)
+
+
+@pytest.mark.slow
+def test_every_binding_trains_as_well_as_one_process() -> None:
+    """Raw the same weights, compressed within 2 points: one seed; `--seeds 5` is for people."""
+    if not find_spec("torch"):
+        pytest.skip("PyTorch is not installed: pip install '.[torch]' in a clone")
+    seeds, epochs = ("1", "3") if os.environ.get("GRADKV_TEST_SIZE") == "small" else ("5", "20")
+    output = run("scripts/accuracy/torch_bindings.py", "--seeds", seeds, "--epochs", epochs, timeout=3000)
+    assert "too far from one process: none" in output
+    assert len(re.findall(r"^\| ", output, re.MULTILINE)) == 6

@@ -1,0 +1,185 @@
+"""A scheduler that is started again finds the job as it is; on simulated time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+
+from kvstore.errors import PeerLostError
+from kvstore.machines.machine import SCHEDULER
+from kvstore.machines.member import MemberState
+from kvstore.network.messages import Exited
+from kvstore.network.wire import Wire
+from kvstore.server.scheduler.membership import Membership
+from kvstore.terms import Role
+from tests.server.clusters.test_elastic import DEATH, ELEMENTS, join, push_and_pull, sums
+from tests.simulator.network import Faults
+
+MakeCluster = Callable[..., Any]
+
+
+def restart(cluster: Any) -> Any:
+    """Start another scheduler in the place of the last one."""
+    cluster.simulator.restart(SCHEDULER, Membership(cluster.config, "job"), Wire("job"))
+    return cluster.simulator.machine(SCHEDULER)
+
+
+def back(cluster: Any, scheduler: Any, workers: int = 3) -> None:
+    """Wait until servers and workers have told it who they are."""
+    nodes = [*cluster.servers, *(worker.name for worker in cluster.workers)]
+    members = [cluster.simulator.machine(name).member for name in nodes if cluster.simulator.is_alive(name)]
+    cluster.run_until(
+        lambda: sum(process.reachable for process in scheduler.live) == len(members)
+        and all(member.state is MemberState.ACTIVE for member in members),
+        DEATH, "their return",
+    )  # fmt: skip
+
+
+@pytest.fixture
+def cluster(make_cluster: MakeCluster) -> Any:
+    """3 workers of whom 1 is enough, 2 servers, key 'w' on both."""
+    cluster = make_cluster(workers=3, servers=2, min_workers=1, job="job")
+    cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    return cluster
+
+
+def test_rounds_go_on_without_the_scheduler(cluster: Any) -> None:
+    cluster.simulator.kill(SCHEDULER)
+    for _ in range(10):
+        assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
+        cluster.simulator.run(1.0)
+    scheduler = restart(cluster)
+    back(cluster, scheduler)
+    assert scheduler.started and not scheduler.gone
+    assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
+    for worker in cluster.workers:
+        worker.leave()
+    cluster.run_until(lambda: not cluster.simulator.is_alive(SCHEDULER), 10.0, "the end")
+
+
+def test_nobody_waits_for_ever_for_another_scheduler(cluster: Any) -> None:
+    cluster.simulator.kill(SCHEDULER)
+    limit = cluster.config.dead_after + cluster.config.timeout + DEATH
+    members = [cluster.simulator.machine(worker.name).member for worker in cluster.workers]
+    cluster.run_until(lambda: all(member.error for member in members), limit, "the end of the workers")
+    assert "the job cannot go on without it" in str(members[0].error)
+
+
+def test_workers_are_lost_and_replaced_under_the_new_scheduler(cluster: Any) -> None:
+    first, second, third = cluster.workers
+    sums(cluster, push_and_pull(cluster.workers))
+    cluster.simulator.kill(SCHEDULER)
+    cluster.simulator.kill(second.name)
+    scheduler = restart(cluster)
+    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it did not come back"
+    newcomer = join(cluster, second)
+    newcomer.enter("w", second)
+    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+    restart(cluster)
+    cluster.simulator.run(DEATH)
+    cluster.simulator.kill(newcomer.name)
+    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it knows the newcomer's life"
+    assert scheduler is not cluster.simulator.machine(SCHEDULER)
+
+
+def test_the_new_scheduler_hears_what_the_launcher_saw_meanwhile(cluster: Any) -> None:
+    first, lost, third = cluster.workers
+    for name in (SCHEDULER, lost.name):
+        cluster.simulator.kill(name)
+    restart(cluster)
+    exited = Exited(role=Role.WORKER, rank=1, code=-9)
+    cluster.simulator.call(SCHEDULER, lambda machine: machine.receive("launcher", exited, (), cluster.simulator.now))
+    assert sums(cluster, push_and_pull([first, third]), 5.0) == [{5.0}] * 2, "nobody waits for its silence"
+
+
+def test_who_was_replaced_is_shut_out_by_the_new_scheduler(cluster: Any) -> None:
+    first, lost, third = cluster.workers
+    cluster.simulator.stop(lost.name)
+    sums(cluster, push_and_pull([first, third]), DEATH + Faults().silence)
+    newcomer = join(cluster, lost)
+    newcomer.enter("w", lost)
+    scheduler = restart(cluster)
+    cluster.run_until(
+        lambda: (
+            newcomer.name in {p.node.partition("#")[0] for p in scheduler.live}
+            or len([p for p in scheduler.live if p.reachable]) == 5
+        ),
+        DEATH,
+        "their return",
+    )
+    cluster.simulator.resume(lost.name)
+    member = cluster.simulator.machine(lost.name).member
+    cluster.run_until(lambda: member.error is not None, DEATH, "the refusal")
+    assert isinstance(member.error, PeerLostError) and "replaced" in str(member.error)
+
+
+def test_a_barrier_that_the_old_scheduler_did_not_answer(cluster: Any) -> None:
+    first, second, third = cluster.workers
+    waiting = [first.barrier(1), second.barrier(1)]
+    cluster.simulator.run(0.5)
+    restart(cluster)
+    cluster.simulator.run(3.0)
+    assert not any(operation.done for operation in waiting)
+    cluster.wait([*waiting, third.barrier(1)], DEATH)
+
+
+def test_who_comes_for_a_lost_worker_before_anybody_has_come_back(cluster: Any) -> None:
+    first, second, third = cluster.workers
+    sums(cluster, push_and_pull(cluster.workers))
+    for name in (SCHEDULER, second.name):
+        cluster.simulator.kill(name)
+    for name in (*cluster.servers, first.name, third.name):
+        cluster.simulator.cut(name, SCHEDULER)
+    restart(cluster)
+    newcomer = cluster.newcomer("newcomer", second.rank)
+    cluster.simulator.run(2.0)
+    for name in (*cluster.servers, first.name, third.name):
+        cluster.simulator.heal(name, SCHEDULER)
+    cluster.run_until(lambda: cluster.session("newcomer") is not None, 3 * DEATH, "the newcomer's start")
+    newcomer.enter("w", second)
+    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+
+
+def test_successor_that_is_lost_together_with_the_scheduler_is_replaced_too(cluster: Any) -> None:
+    first, second, third = cluster.workers
+    sums(cluster, push_and_pull(cluster.workers))
+    cluster.simulator.kill(second.name)
+    sums(cluster, push_and_pull([first, third]), DEATH)
+    successor = join(cluster, second)
+    successor.enter("w", second)
+    assert sums(cluster, push_and_pull([first, successor, third])) == [{7.0}] * 3
+    for name in (SCHEDULER, successor.name):
+        cluster.simulator.kill(name)
+    restart(cluster)
+    assert sums(cluster, push_and_pull([first, third]), 3 * DEATH) == [{5.0}] * 2
+    another = join(cluster, second, "another")
+    another.enter("w", second)
+    assert sums(cluster, push_and_pull([first, another, third])) == [{7.0}] * 3
+
+
+@pytest.mark.parametrize("pushed", [False, True])
+def test_the_new_scheduler_learns_whether_rank_0_can_be_replaced(cluster: Any, pushed: bool) -> None:
+    if pushed:
+        sums(cluster, push_and_pull(cluster.workers))
+    scheduler = restart(cluster)
+    back(cluster, scheduler)
+    cluster.simulator.kill("worker-0")
+    cluster.simulator.run(DEATH)
+    assert bool(scheduler.begins_anew) == (not pushed)
+
+
+@pytest.mark.parametrize("heals", [True, False])
+def test_a_scheduler_that_hears_nobody_blames_its_own_link_for_a_while(cluster: Any, heals: bool) -> None:
+    simulator, scheduler = cluster.simulator, cluster.simulator.machine(SCHEDULER)
+    sums(cluster, push_and_pull(cluster.workers))
+    for number, name in enumerate([*cluster.servers, *(worker.name for worker in cluster.workers)]):
+        simulator.cut(SCHEDULER, name)
+        if heals:
+            simulator.at(simulator.now + 3 * DEATH + 0.4 * number, simulator.heal, SCHEDULER, name)
+    simulator.run(2 * DEATH)
+    assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
+    simulator.run(scheduler.absence)
+    assert (len(scheduler.gone), scheduler.finished) == ((0, False) if heals else (5, True))
