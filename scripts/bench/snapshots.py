@@ -29,11 +29,11 @@ WRITING = 6
 """Rounds after a snapshot during which it may still be written."""
 
 
-def stepping(kv: kvstore.KVStore, kept: str) -> Callable[[], object]:
+def stepping(kv: kvstore.KVStore, worker_state: str) -> Callable[[], object]:
     """Return what makes one round."""
     weights = [np.zeros(ELEMENTS // KEYS, np.float32) for _ in range(KEYS)]
     gradients = [np.random.default_rng(kv.rank).standard_normal(ELEMENTS // KEYS, np.float32)] * KEYS
-    if kept == "model":
+    if worker_state == "model":
         import torch
 
         from kvstore.bindings.torch import DistributedOptimizer
@@ -43,16 +43,18 @@ def stepping(kv: kvstore.KVStore, kept: str) -> Callable[[], object]:
         for parameter in parameters:
             parameter.grad = torch.tensor(gradients[0])
         return DistributedOptimizer(torch.optim.Adam(parameters), kvstore=kv, compression_params={"type": "auto"}).step
-    kv.set_gradient_compression({"type": "2bit", "pull": {"type": "eden"}} if kept == "residuals" else {"type": "auto"})
+    kv.set_gradient_compression(
+        {"type": "2bit", "pull": {"type": "eden"}} if worker_state == "residuals" else {"type": "auto"}
+    )
     kv.set_optimizer("sgd", learning_rate=0.1, momentum=0.9)
     kv.broadcast(list(range(KEYS)), weights, out=weights)
     return lambda: kv.pushpull(list(range(KEYS)), gradients, out=weights)
 
 
-def work(rounds: int, step_time: float, kept: str) -> None:
+def work(rounds: int, step_time: float, worker_state: str) -> None:
     """Be one worker: rank 0 writes the seconds of each round to the folder in which it runs."""
     with kvstore.create("dist_sync") as kv:
-        step = stepping(kv, kept)
+        step = stepping(kv, worker_state)
         seconds = []
         for _ in range(rounds):
             began = time.perf_counter()
@@ -66,12 +68,18 @@ def work(rounds: int, step_time: float, kept: str) -> None:
 @click.command(help=__doc__)
 @click.option("--snapshots", default=5, show_default=True, help="How many are taken.")
 @click.option("--step-time", default=0.5, show_default=True, help="Seconds that a step computes.")
-@click.option("--kept", type=click.Choice(["nothing", "residuals", "model"]), default="nothing", help="By workers.")
-def main(snapshots: int, step_time: float, kept: str) -> None:
+@click.option(
+    "--kept",
+    "worker_state",
+    type=click.Choice(["nothing", "residuals", "model"]),
+    default="nothing",
+    help="By workers.",
+)
+def main(snapshots: int, step_time: float, worker_state: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "-s", "2", "--page", "off"]
         launch += ["--snapshot-dir", folder, "--snapshot-every", str(EVERY), "--"]
-        command = [*launch, sys.executable, __file__, str(EVERY * (snapshots + 1)), str(step_time), kept]
+        command = [*launch, sys.executable, __file__, str(EVERY * (snapshots + 1)), str(step_time), worker_state]
         subprocess.run(command, cwd=folder, env=os.environ | {"KVSTORE_RATE_LIMIT": "12.5"}, check=True)
         seconds = json.loads((Path(folder) / "seconds.json").read_text())
     # The snapshot of round 12 is taken when round 13 begins, and written during that and the next ones.

@@ -33,11 +33,11 @@ class Logistic:
         share = -self.b / (1 + np.exp(self.b * (self.a @ w)))
         return {"w": self.a.T @ share / len(self.b) + self.regular * w}
 
-    def one(self, w: Any, j: int) -> dict[str, Any]:
+    def row_gradient(self, w: Any, j: int) -> dict[str, Any]:
         return {"w": self.a[j] * (-self.b[j] / (1 + np.exp(self.b[j] * (self.a[j] @ w)))) + self.regular * w}
 
     def sample(self, x: dict[str, Any], y: dict[str, Any], j: int) -> tuple[dict[str, Any], dict[str, Any]]:
-        return self.one(x["w"], j), self.one(y["w"], j)
+        return self.row_gradient(x["w"], j), self.row_gradient(y["w"], j)
 
 
 def data_set(name: str) -> tuple[Any, Any]:
