@@ -122,9 +122,11 @@ def main(seeds: int, rounds: int, data: str | None, splits: tuple[str, ...], nam
         found[split, name] = statistics.fmean(result.mean for result in results), results[0].megabytes
         print(row(data, split, name, results), flush=True)
     if {(ALIKE, SYNCHRONOUS), (ALIKE, EXCHANGES[1])} <= found.keys():
-        (whole, all_bytes), (gossip, its_bytes) = found[ALIKE, SYNCHRONOUS], found[ALIKE, EXCHANGES[1]]
-        print(f"{EXCHANGES[1]}: {100 * (gossip - whole):+.2f} points, 1/{all_bytes / its_bytes:.0f} of the traffic")
-        sys.exit(gossip < whole - PARITY or all_bytes / its_bytes < TRAFFIC)
+        (synchronous, all_bytes), (gossip, its_bytes) = found[ALIKE, SYNCHRONOUS], found[ALIKE, EXCHANGES[1]]
+        print(
+            f"{EXCHANGES[1]}: {100 * (gossip - synchronous):+.2f} points, 1/{all_bytes / its_bytes:.0f} of the traffic"
+        )
+        sys.exit(gossip < synchronous - PARITY or all_bytes / its_bytes < TRAFFIC)
 
 
 if __name__ == "__main__":

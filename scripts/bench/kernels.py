@@ -128,7 +128,7 @@ def _copy_ns(source: NDArray[np.float32], copy: NDArray[np.float32]) -> float:
 def sign_cases(folder: str, gradient: NDArray[np.float32]) -> list[Case]:
     n = gradient.size
     dense: Any = kernels.load(folder, "dense")
-    residual, out, one = np.zeros(n, np.float32), np.zeros(n, np.float32), np.ones(1, np.float32)
+    residual, out, unit_scale = np.zeros(n, np.float32), np.zeros(n, np.float32), np.ones(1, np.float32)
     means, bits = np.empty(2 * blocks_of(n, 1024), np.float32), np.empty(blocks_of(n, 8), np.uint8)
     halves, scales, bytes_ = np.empty(n, np.uint16), np.empty(blocks_of(n, 256), np.float32), np.empty(n, np.uint8)
 
@@ -143,8 +143,8 @@ def sign_cases(folder: str, gradient: NDArray[np.float32]) -> list[Case]:
     return [
         Case("1bit + residual", lambda: dense.encode_signs(gradient, residual, 1024, 2, means, bits), 1.3, 1.0),
         Case("1bit decode-add", lambda: dense.decode_signs_add(bits, means, 1024, 2, out), 0.8, 0.6),
-        Case("fp16", lambda: dense.encode_floats(gradient, one, n, FP16, halves), 2.5, 1.3),
-        Case("fp16 decode-add", lambda: dense.decode_floats_add(halves, one, n, FP16, out), 1.8, 1.0),
+        Case("fp16", lambda: dense.encode_floats(gradient, unit_scale, n, FP16, halves), 2.5, 1.3),
+        Case("fp16 decode-add", lambda: dense.decode_floats_add(halves, unit_scale, n, FP16, out), 1.8, 1.0),
         Case("int8 block 256", int8, 2.5, 1.3),
         Case("int8 decode-add", lambda: dense.decode_ints_add(bytes_.view(np.int8), scales, 256, out), 1.3, 0.7),
         Case("fp8 block 256", fp8, 3.5, 2.0),

@@ -71,8 +71,8 @@ def test_parameters_are_text(store: int) -> None:
 )
 def test_mistakes_are_codes_and_texts(store: int, call: str, arguments: list[Any], text: str) -> None:
     assert flat.init(store, ["w"], [ones()]) == 0
-    given = arguments if call == "create" else [store, *arguments]
-    assert getattr(flat, call)(*given) == -1
+    all_arguments = arguments if call == "create" else [store, *arguments]
+    assert getattr(flat, call)(*all_arguments) == -1
     assert text in flat.last_error()
 
 

@@ -82,7 +82,7 @@ def test_an_element_is_an_array_of_shape_1_as_in_mxnet() -> None:
     element[:] = 9
     assert a.asnumpy().tolist() == [[1, 9], [3, 4]]
     assert str(a) == str(a.asnumpy())
-    assert [one.asscalar() for one in a[1]] == [3, 4]
+    assert [element.asscalar() for element in a[1]] == [3, 4]
     with pytest.raises(ValueError, match=r"2 elements, shape \(2,\)"):
         a[0].asscalar()
 
@@ -97,6 +97,6 @@ def test_schedules_are_given_as_in_mxnet() -> None:
     value = mx.nd.zeros((1,))
     store.pull("w", out=value)
     assert value.asscalar() == pytest.approx(-1.0)  # 0.4 + 0.4 + 0.2
-    given = mx.optimizer.create("sgd", lr_scheduler=mx.lr_scheduler.CosineScheduler(10), learning_rate=0.3)
-    assert given.params["learning_rate"] == 0.3
+    with_rate = mx.optimizer.create("sgd", lr_scheduler=mx.lr_scheduler.CosineScheduler(10), learning_rate=0.3)
+    assert with_rate.params["learning_rate"] == 0.3
     assert mx.optimizer.Adam(lr_scheduler=halved).params["learning_rate"] == 0.001

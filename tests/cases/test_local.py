@@ -307,20 +307,20 @@ def test_r21_propagate_sends_the_chunk_raw_and_recovers() -> None:
 def test_r27_three_steps_saved_and_one_more_are_four(tmp_path: Path, optimizer: str) -> None:
     settings: dict[str, Any] = {"learning_rate": 0.1, "wd": 0.0} | ({"momentum": 0.9} if optimizer == "sgd" else {})
     gradients = np.random.default_rng(27).normal(size=(4, 64)).astype(np.float32)
-    whole = LocalStore("local")
-    whole.init("w", full(1))
-    whole.set_optimizer(optimizer, **settings)
+    uninterrupted = LocalStore("local")
+    uninterrupted.init("w", full(1))
+    uninterrupted.set_optimizer(optimizer, **settings)
     for step, gradient in enumerate(gradients):
         if step == 3:
-            whole.save_optimizer_states(tmp_path / "states")
-            value = whole.pull("w")
-        whole.push("w", gradient)
+            uninterrupted.save_optimizer_states(tmp_path / "states")
+            value = uninterrupted.pull("w")
+        uninterrupted.push("w", gradient)
     again = LocalStore("local")
     again.init("w", value)
     again.set_optimizer(optimizer, **settings)
     again.load_optimizer_states(tmp_path / "states")
     again.push("w", gradients[3])
-    np.testing.assert_array_equal(again.pull("w"), whole.pull("w"))
+    np.testing.assert_array_equal(again.pull("w"), uninterrupted.pull("w"))
     marker = tmp_path / "marker"
     (tmp_path / "states").write_bytes(f"cos\nsystem\n(S'touch {marker}'\ntR.".encode())
     with pytest.raises(CheckpointError):

@@ -96,7 +96,7 @@ def several(kv: Any) -> dict[str, Any]:
     start = tied[0].weight.detach().clone()
     for optimizer in (second, third, first):
         optimizer.step()
-    pushes = {key: one["pushes"] for key, one in kv.stats()["keys"].items() if key not in before}
+    pushes = {key: counters["pushes"] for key, counters in kv.stats()["keys"].items() if key not in before}
     found = {"first": values(nets[0]), "second": values(nets[1]), "pushes": pushes}
     return {**found, "tied": (tied[1].weight - start).flatten().tolist()}
 

@@ -126,7 +126,7 @@ class FilesOnHost:
     def launch(self, name: str, threads: int, *arguments: Any) -> None:
         """A small grid, so that every thread walks in strides."""
         library = self._library(cuda_text.files_by_kernel()[name])
-        values = [_argument(one) for one in arguments]
+        values = [_argument(argument) for argument in arguments]
         for block in range(3):
             for thread in range(5):
                 library.place_thread(3, 5, block, thread)
@@ -160,9 +160,9 @@ class FamilyOnDevice:
         def call(*arguments: Any) -> Any:
             moved = [self._moved(argument) for argument in arguments]
             result = getattr(self.family, name)(*moved)
-            for own, there in zip(arguments, moved, strict=True):
-                if isinstance(own, np.ndarray) and own.flags.writeable:
-                    own[...] = there.get()
+            for on_host, there in zip(arguments, moved, strict=True):
+                if isinstance(on_host, np.ndarray) and on_host.flags.writeable:
+                    on_host[...] = there.get()
             return result.get() if hasattr(result, "get") else result
 
         return call

@@ -19,12 +19,12 @@ def test_parameters_say_whose_they_are() -> None:
     assert NoneParams().type == "none"
 
 
-@pytest.mark.parametrize("given", [math.nan, math.inf, -math.inf, -1.0, 0.0, "abc", None, [0.5], True])
-def test_a_constructor_checks_as_the_text_form_does(given: Any) -> None:
+@pytest.mark.parametrize("wrong_value", [math.nan, math.inf, -math.inf, -1.0, 0.0, "abc", None, [0.5], True])
+def test_a_constructor_checks_as_the_text_form_does(wrong_value: Any) -> None:
     with pytest.raises(ParameterError, match="threshold") as raised:
-        TwoBitParams(threshold=given)
+        TwoBitParams(threshold=wrong_value)
     assert raised.value.parameter == "threshold"
-    assert raised.value.given == repr(given)
+    assert raised.value.given == repr(wrong_value)
     assert "> 0" in str(raised.value.allowed)
 
 

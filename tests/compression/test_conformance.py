@@ -152,11 +152,11 @@ def test_broken_payloads_are_refused_or_decode_finite(codec: Codec, rng: np.rand
     ]
     broken += [Payload(good, {})] if payload.meta else []
     broken += [Payload(bytes(rng.integers(0, 256, len(good), dtype=np.uint8)), payload.meta) for _ in range(20)]
-    for number, one in enumerate(broken):
+    for number, damaged in enumerate(broken):
         out = np.full(n, 3, np.float32)
         try:
-            codec.open(one, ctx)
-            codec.decode_add(one, out, ctx)
+            codec.open(damaged, ctx)
+            codec.decode_add(damaged, out, ctx)
         except PayloadError as error:
             assert error.key == "w"
             assert (out == 3).all(), number
@@ -190,8 +190,8 @@ def test_any_shape_arrives_whole(codec: Codec, shape: tuple[int, ...]) -> None:
     if codec.accumulates and n > 1:
         assert np.isin(total, (0, 0.25)).all()
         assert total.any() or n == 0
-    elif "residual" in (kept := encoder.state()):
-        assert np.allclose(total + kept["residual"], 2)
+    elif "residual" in (state := encoder.state()):
+        assert np.allclose(total + state["residual"], 2)
     elif n == 1:
         assert total.tolist() == [2]
 
@@ -222,24 +222,24 @@ def test_other_floats_arrive(codec: Codec, dtype: Any) -> None:
 def test_state_goes_in_and_comes_out(codec: Codec, rng: np.random.Generator) -> None:
     """A saved and loaded encoder goes on exactly as the one that was not interrupted."""
     params: Params = codec.params
-    one, two = KeyEncoder("w", 500, F4, chunk_elements=128), KeyEncoder("w", 500, F4, chunk_elements=128)
+    first, second = KeyEncoder("w", 500, F4, chunk_elements=128), KeyEncoder("w", 500, F4, chunk_elements=128)
     pushes = rng.standard_normal((4, 500)).astype(np.float32)
     for round, gradient in enumerate(pushes, 1):
-        expected = [chunk.payload.data.tobytes() for chunk in one.encode(one.prepare(gradient, params, round))]
-        own = [chunk.payload.data.tobytes() for chunk in two.encode(two.prepare(gradient, params, round))]
-        assert own == expected
+        expected = [chunk.payload.data.tobytes() for chunk in first.encode(first.prepare(gradient, params, round))]
+        actual = [chunk.payload.data.tobytes() for chunk in second.encode(second.prepare(gradient, params, round))]
+        assert actual == expected
         fresh = KeyEncoder("w", 500, F4, chunk_elements=128)
-        fresh.load_state(two.state())
-        two = fresh
+        fresh.load_state(second.state())
+        second = fresh
 
 
 def test_payloads_of_earlier_versions_decode_to_the_same(name: str) -> None:
     recorded = json.loads((GOLDEN / name / "payloads.json").read_text())
     assert recorded["codec"] == name
-    for one in recorded["payloads"]:
-        ctx = Context("w", one["n"], seed=1)
-        out = decoded(codec_named(name), Payload(bytes.fromhex(one["data"]), one["meta"]), ctx)
-        assert out.astype("<f4").tobytes().hex() == one["decoded"]
+    for record in recorded["payloads"]:
+        ctx = Context("w", record["n"], seed=1)
+        out = decoded(codec_named(name), Payload(bytes.fromhex(record["data"]), record["meta"]), ctx)
+        assert out.astype("<f4").tobytes().hex() == record["decoded"]
 
 
 def test_context_is_a_value() -> None:

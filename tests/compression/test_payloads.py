@@ -92,6 +92,6 @@ def test_a_format_is_one_of_those_known() -> None:
 
 def test_an_integer_is_in_range_and_a_multiple() -> None:
     assert payload_integer(Payload(b"", {"bucket": 128}), "bucket", 64, 256, CTX, 64) == 128
-    for given in (63, 65, 320, 64.0, "64", True, None):
+    for bucket in (63, 65, 320, 64.0, "64", True, None):
         with pytest.raises(PayloadError, match="a multiple of 64 from 64 to 256"):
-            payload_integer(Payload(b"", {"bucket": given}), "bucket", 64, 256, CTX, 64)  # type: ignore[dict-item]
+            payload_integer(Payload(b"", {"bucket": bucket}), "bucket", 64, 256, CTX, 64)  # type: ignore[dict-item]

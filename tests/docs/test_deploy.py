@@ -22,8 +22,8 @@ def read(name: str) -> Any:
 )
 def test_every_field_is_in_the_published_schema(name: str, model: str) -> None:
     models = pytest.importorskip("kubeflow_trainer_api.models", reason="kubeflow-trainer-api is not installed")
-    given = read(name)
-    assert getattr(models, model).from_dict(given).to_dict() == given  # which leaves out what it does not know
+    manifest = read(name)
+    assert getattr(models, model).from_dict(manifest).to_dict() == manifest  # which leaves out what it does not know
 
 
 def test_the_runtime_is_the_same_job() -> None:

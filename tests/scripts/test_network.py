@@ -53,10 +53,10 @@ def test_hosts_reach_the_hub_and_nothing_stays(latency: float) -> None:
     network = Network(NAME, 1, latency)
     try:
         with made(network):
-            own = Path("/proc/thread-self/ns/net").readlink()
+            namespace = Path("/proc/thread-self/ns/net").readlink()
             with inside(network.hub):
                 listener = socket.create_server((HUB_ADDRESS, 0))
-            assert Path("/proc/thread-self/ns/net").readlink() == own
+            assert Path("/proc/thread-self/ns/net").readlink() == namespace
             port = listener.getsockname()[1]
             start = time.monotonic()
             with inside(network.host(0)), socket.create_connection((HUB_ADDRESS, port), 10) as connection:

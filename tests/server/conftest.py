@@ -134,11 +134,11 @@ class Worker:
         self.policy: CompressionPolicy | None = None
         self.ended = False
 
-    def init(self, key: Key, value: Any, epoch: int = 1, whole: bool = False) -> Operation:
+    def init(self, key: Key, value: Any, epoch: int = 1, on_one_server: bool = False) -> Operation:
         """Rank 0 gives the value, the others wait for it; `epoch` above 1 is a broadcast."""
         config, old = self.cluster.config, self.keys.get(key)
         new = self.keys[key] = DistKey(
-            key, describe(value, key), config.chunk_elements, config.num_servers, self.rank, whole,
+            key, describe(value, key), config.chunk_elements, config.num_servers, self.rank, on_one_server,
             -1 if config.staleness is None else config.staleness, config.on_stale, epoch=epoch,
         )  # fmt: skip
         new.follow(self.policy)
@@ -283,9 +283,9 @@ class Cluster:
             if operation.error is not None:
                 raise operation.error
 
-    def init(self, key: Key, value: Any, epoch: int = 1, whole: bool = False) -> None:
+    def init(self, key: Key, value: Any, epoch: int = 1, on_one_server: bool = False) -> None:
         """On all workers; they have it when this returns."""
-        self.wait([worker.init(key, value, epoch, whole) for worker in self.workers])
+        self.wait([worker.init(key, value, epoch, on_one_server) for worker in self.workers])
 
     def set_optimizer(self, name: str, **params: Any) -> None:
         self.wait([worker.set_optimizer(name, **params) for worker in self.workers])
@@ -399,8 +399,8 @@ def _sent(actions: Sequence[Any]) -> list[str]:
                     found.append(f"{action.to} {entry.key}@{entry.round} {np.frombuffer(frame, np.float32).tolist()}")
             case Failed(sequence=sequence, failure=failure):
                 found.append(f"{action.to} failed {sequence}: {failure.error} {failure.text}")
-            case Declared(sequence=sequence, whole=whole):
-                found.append(f"{action.to} declared {sequence} {whole}")
+            case Declared(sequence=sequence, whole=on_one_server):
+                found.append(f"{action.to} declared {sequence} {on_one_server}")
             case message:
                 found.append(f"{action.to} {type(message).__name__}")
     return found

@@ -17,11 +17,11 @@ alive: list[Any] = []
 """What C memory of the tests points to."""
 
 
-def texts(*given: str) -> Any:
+def texts(*strings: str) -> Any:
     """A `char **`."""
-    kept = [ffi.new("char[]", text.encode()) for text in given]
-    pointers = ffi.new("char *[]", kept)
-    alive.append(kept)
+    buffers = [ffi.new("char[]", text.encode()) for text in strings]
+    pointers = ffi.new("char *[]", buffers)
+    alive.append(buffers)
     return pointers
 
 
@@ -54,16 +54,16 @@ def test_broadcast_overwrites_and_pushpull_sums(store: Any) -> None:
     for value in (5, 6):
         assert CALLS["MXKVStoreBroadcastEx"](store, 1, texts("w"), 2, texts("w", "w"), arrays(value), outs, 0) == 0
         assert [array_of(out)[0] for out in outs] == [value, value]
-    given = store, 3, texts("w", "w", "w"), 1, texts("w"), arrays(1, 2, 4), outs, 0
-    assert CALLS["MXKVStorePushPullEx"](*given) == 0
+    arguments = store, 3, texts("w", "w", "w"), 1, texts("w"), arrays(1, 2, 4), outs, 0
+    assert CALLS["MXKVStorePushPullEx"](*arguments) == 0
     assert [array_of(out)[0] for out in outs] == [7, 6]
 
 
 def test_an_updater_for_text_keys(store: Any) -> None:
     seen = []
 
-    def update(key: Any, gradient: Any, value: Any, given: Any) -> None:
-        seen.append((ffi.string(key), given))
+    def update(key: Any, gradient: Any, value: Any, user_data: Any) -> None:
+        seen.append((ffi.string(key), user_data))
         array_of(value)[:] -= array_of(gradient) / 2
 
     function = ffi.callback("void(char *, void *, void *, void *)", update)

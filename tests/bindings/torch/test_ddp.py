@@ -98,8 +98,11 @@ def hooked() -> dict[str, Any]:
         ddp.register_comm_hook(None, make())
         train(ddp, kv.rank)
         pairs = zip(net.used.parameters(), alone.used.parameters(), strict=True)
-        error = max(float((one - other).detach().abs().max()) for one, other in pairs)
-        found[name] = {"error": error, "weights": [float(one.detach().double().sum()) for one in net.parameters()]}
+        error = max(float((parameter - other).detach().abs().max()) for parameter, other in pairs)
+        found[name] = {
+            "error": error,
+            "weights": [float(parameter.detach().double().sum()) for parameter in net.parameters()],
+        }
     strict = {**two_bit, "on_nonfinite": "refuse"}
     refusing: dict[str, Any] = {"codec 2bit": lambda: codec_hook(strict), "comm 2bit": lambda: comm_hook(kv, strict)}
     for name in refusing:

@@ -88,9 +88,9 @@ def local_job(part: str = "") -> list[float]:
     net = model(kv.rank)
     inner = torch.optim.AdamW(net.parameters(), 0.01)
     local = LocalSteps(net, every=4, learning_rate=0.7, momentum=0.9, delay=3)
-    own = FOLDER.parent / f"rank{kv.rank}.pt"
+    rank_file = FOLDER.parent / f"rank{kv.rank}.pt"
     if part == "second":
-        saved = torch.load(own)
+        saved = torch.load(rank_file)
         local.kvstore.load(FOLDER.parent / "servers")
         local.load_state_dict(saved["local"])
         net.load_state_dict(saved["net"])
@@ -98,17 +98,17 @@ def local_job(part: str = "") -> list[float]:
     for _ in inner_steps(net, inner, kv.rank, 6 if part == "second" else 0, 6 if part == "first" else 12):
         local.step()
     if part == "first":
-        torch.save({"net": net.state_dict(), "inner": inner.state_dict(), "local": local.state_dict()}, own)
+        torch.save({"net": net.state_dict(), "inner": inner.state_dict(), "local": local.state_dict()}, rank_file)
         local.kvstore.save(FOLDER.parent / "servers")
     return [float(value) for weight in net.parameters() for value in weight.detach().flatten()]
 
 
 def test_a_job_goes_on_bit_for_bit_from_its_files(run_job: Any, preloaded: list[str]) -> None:
     options: Any = {"uses": [model, inner_steps], "python": preloaded}
-    whole = run_job(local_job, **options).ok()
-    assert whole[0] != whole[1], "a round is under way at the end"
+    uninterrupted = run_job(local_job, **options).ok()
+    assert uninterrupted[0] != uninterrupted[1], "a round is under way at the end"
     run_job(local_job, **options, args={"part": "first"}).ok()
-    assert run_job(local_job, **options, args={"part": "second"}).ok() == whole
+    assert run_job(local_job, **options, args={"part": "second"}).ok() == uninterrupted
 
 
 def test_what_is_frozen_stays_and_starts_alike(make_job: Any) -> None:

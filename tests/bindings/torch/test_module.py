@@ -97,9 +97,9 @@ def test_score_and_predict_leave_the_network_as_it_is() -> None:
 def test_bad_arguments_are_named() -> None:
     net = torch.nn.Linear(2, 2)
     wrong: list[tuple[Any, Any, str]] = [("net", MSE, "got str, function"), (net, "mse", "got Linear, str")]
-    for given, loss, text in wrong:
+    for model, loss, text in wrong:
         with pytest.raises(ParameterError, match=text):
-            Module(given, loss, "device")
+            Module(model, loss, "device")
     with pytest.raises(ParameterError, match="epochs: got 0, allowed is an integer >= 1"):
         Module(net, MSE, "device").fit([], 0)
 

@@ -47,10 +47,10 @@ def test_gradients_of_several_passes_leave_once_together(
         scheduler = schedule(optimizer)
         for batch in range(0, 20, 2):
             optimizer.zero_grad()
-            for one in (batch, batch + 1):
-                (regression.loss(net, one, store.rank) / 2).backward()
+            for micro_batch in (batch, batch + 1):
+                (regression.loss(net, micro_batch, store.rank) / 2).backward()
                 pushes = store.stats()["keys"]["parameter.3"]["pushes"]
-                assert pushes == batch // 2 + one - batch
+                assert pushes == batch // 2 + micro_batch - batch
             optimizer.step()
             scheduler.step()
         assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 / 8)
@@ -150,16 +150,16 @@ def test_means_of_any_type_and_memory_format(make_job: Any, dtype: str) -> None:
 
     def exchange(store: Any) -> None:
         weights = torch.arange(-24, 24).reshape(2, 4, 3, 2).to(getattr(torch, dtype))
-        for given in (weights, weights.to(memory_format=torch.channels_last), weights.transpose(0, 3)):
-            parameter = torch.nn.Parameter(torch.zeros_like(given))
+        for laid_out in (weights, weights.to(memory_format=torch.channels_last), weights.transpose(0, 3)):
+            parameter = torch.nn.Parameter(torch.zeros_like(laid_out))
             optimizer = DistributedOptimizer(torch.optim.SGD([parameter], 1.0), None, store)
-            (parameter * given * (store.rank + 1)).sum().backward()
+            (parameter * laid_out * (store.rank + 1)).sum().backward()
             optimizer.synchronize()
-            assert parameter.grad.dtype == given.dtype
-            assert parameter.grad.stride() == parameter.stride() == given.stride()
-            assert torch.equal(parameter.grad, given * 1.5)
+            assert parameter.grad.dtype == laid_out.dtype
+            assert parameter.grad.stride() == parameter.stride() == laid_out.stride()
+            assert torch.equal(parameter.grad, laid_out * 1.5)
             optimizer.step()
-            assert torch.equal(parameter, given * -1.5)
+            assert torch.equal(parameter, laid_out * -1.5)
 
     make_job(2, 2).parallel(exchange)
 
@@ -290,7 +290,7 @@ def test_the_latest_optimizer_has_the_gradients(regression: Any) -> None:
     with pytest.raises(ConfigError, match=r"made later has taken over parameter '0\.weight': step that one"):
         old.step()
     new.step()
-    assert [one.kvstore.stats()["keys"]["0.bias"]["pushes"] for one in (old, new)] == [0, 1]
+    assert [optimizer.kvstore.stats()["keys"]["0.bias"]["pushes"] for optimizer in (old, new)] == [0, 1]
 
 
 def test_frozen_layers_start_with_the_values_of_rank_0(make_job: Any, regression: Any) -> None:
@@ -342,10 +342,14 @@ def test_layers_are_unfrozen_by_wrapping_the_optimizer_again(make_job: Any, regr
     def train(store: Any) -> Any:
         net = regression.model(store.rank)
         names = list(net.named_parameters())
-        return steps(net, sgd(net.parameters()), lambda one: DistributedOptimizer(one, names, store), store.rank)
+        return steps(
+            net, sgd(net.parameters()), lambda optimizer: DistributedOptimizer(optimizer, names, store), store.rank
+        )
 
     alone = regression.model()
-    regression.check(make_job(2, 1).parallel(train), steps(alone, sgd(alone.parameters()), lambda one: one, None))
+    regression.check(
+        make_job(2, 1).parallel(train), steps(alone, sgd(alone.parameters()), lambda optimizer: optimizer, None)
+    )
 
 
 def test_bad_arguments_are_named(make_job: Any, regression: Any) -> None:
@@ -360,7 +364,7 @@ def test_bad_arguments_are_named(make_job: Any, regression: Any) -> None:
         (ParameterError, "no name for the optimizer's parameter.0, of shape \\(16, 5\\)",
          (sgd(net.parameters()), list(net.named_parameters())[1:], "device")),
         (ParameterError, "w: got a name that occurs twice",
-         (sgd(net.parameters()), [("w", one) for one in net.parameters()], "device")),
+         (sgd(net.parameters()), [("w", parameter) for parameter in net.parameters()], "device")),
         (ParameterError, "backward_passes_per_step: got 0", (sgd(net.parameters()), None, "device", None, 0)),
         (ParameterError, "threshold", (sgd(net.parameters()), None, "device", {"type": "2bit", "threshold": -1})),
         (ConfigError, "'dist_async' store applies each push at once",

@@ -29,7 +29,7 @@ def test_a_module_has_trained_and_fixed_tensors_each_once() -> None:
 
 def test_names_of_unnamed_tensors_go_on_over_groups() -> None:
     groups = [{"params": [parameter(1), parameter(2)]}, {"params": [parameter(3)]}]
-    assert [(name, len(one)) for name, one in named_tensors(groups)] == [
+    assert [(name, len(tensor)) for name, tensor in named_tensors(groups)] == [
         ("parameter.0", 1), ("parameter.1", 2), ("parameter.2", 3),
     ]  # fmt: skip
     assert [name for name, _ in named_tensors(parameter(1))] == ["parameter.0"]

@@ -33,17 +33,17 @@ def test_each_binding_has_its_compression(first: Any) -> None:
     store = kvstore.create("device")
     bindings = [BindingKeys(store, first), BindingKeys(store), BindingKeys(store, QUARTER)]
     broadcast_tensors(store, {"steps": torch.tensor(3)})  # integers cannot be compressed, and need not be
-    own = 0.6 if first is None else 0.5
-    assert [sent(one) for one in bindings] == [own, 0.6, 0.25]
+    first_sent = 0.6 if first is None else 0.5
+    assert [sent(binding) for binding in bindings] == [first_sent, 0.6, 0.25]
     bindings[1].compress(HALF)
-    assert [sent(one) for one in bindings] == [own, 0.5, 0.25]
+    assert [sent(binding) for binding in bindings] == [first_sent, 0.5, 0.25]
     bindings[0].compress(None)
-    assert [sent(one) for one in bindings] == [0.6, 0.5, 0.25]
+    assert [sent(binding) for binding in bindings] == [0.6, 0.5, 0.25]
     with pytest.raises(ParameterError, match="threshold"):
         bindings[2].compress({"type": "2bit", "threshold": 0})
-    for one in bindings:
-        one.compress(None)
-    assert [sent(one) for one in bindings] == [0.6] * 3
+    for binding in bindings:
+        binding.compress(None)
+    assert [sent(binding) for binding in bindings] == [0.6] * 3
     assert {"w", "1/w", "2/w", "broadcast/steps"} == set(store.stats()["keys"])
 
 

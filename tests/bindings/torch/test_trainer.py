@@ -123,7 +123,7 @@ def test_gradients_can_be_clipped_between_sum_and_update(make_job: Any, regressi
         before = [weight.detach().clone() for weight in net.parameters()]
         trainer.update(1)
         moved = [weight.detach() - old for weight, old in zip(net.parameters(), before, strict=True)]
-        return norm, float(torch.cat([one.flatten() for one in moved]).norm())
+        return norm, float(torch.cat([tensor.flatten() for tensor in moved]).norm())
 
     net = regression.model()
     regression.loss(net, 0).backward()
@@ -271,9 +271,9 @@ def test_bad_arguments_are_named(regression: Any, make_job: Any) -> None:
     trainer = Trainer(net, torch.optim.SGD)
     rate = trainer.set_learning_rate
     calls: list[tuple[Any, Any]] = [(trainer.step, 0), (trainer.update, "x"), (rate, -1), (rate, "fast")]
-    for call, given in calls:
-        with pytest.raises(ParameterError, match=f"is {given!r}, allowed: a finite number"):
-            call(given)
+    for call, wrong_value in calls:
+        with pytest.raises(ParameterError, match=f"is {wrong_value!r}, allowed: a finite number"):
+            call(wrong_value)
     with pytest.raises(ConfigError, match=r"call step\(batch_size\)"):
         Trainer(net, "sgd").allreduce_grads()
 

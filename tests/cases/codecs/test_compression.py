@@ -51,7 +51,7 @@ def test_r15_a_million_floats_take_at_most_a_fourteenth() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "named"),
+    ("settings", "named"),
     [
         ({"type": "3bit"}, "3bit"),
         ({"threshold": "0.5"}, "type"),
@@ -62,9 +62,9 @@ def test_r15_a_million_floats_take_at_most_a_fourteenth() -> None:
         ({"type": "2bit", "threshold": "0.5", "level": "3"}, "level"),
     ],
 )
-def test_r16_a_bad_parameter_is_named(given: dict[str, str], named: str) -> None:
+def test_r16_a_bad_parameter_is_named(settings: dict[str, str], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
-        CompressionPolicy.parse(given)
+        CompressionPolicy.parse(settings)
 
 
 def test_r16_text_and_number_are_equal() -> None:
@@ -84,10 +84,10 @@ def test_r17_2bit_of_half_precision_is_that_of_float32(dtype: Any, rng: np.rando
     half, single = KeyEncoder("w", n, np.dtype(dtype)), KeyEncoder("w", n, F4)
     for round in (1, 2, 3):
         gradient: Any = rng.standard_normal(n).astype(dtype)
-        own = received(half, push(half, gradient, round=round)).astype(dtype)
+        decoded = received(half, push(half, gradient, round=round)).astype(dtype)
         expected = received(single, push(single, gradient.astype(np.float32), round=round)).astype(dtype)
-        assert own.dtype == dtype
-        assert own.tobytes() == expected.tobytes()
+        assert decoded.dtype == dtype
+        assert decoded.tobytes() == expected.tobytes()
 
 
 def test_r21_one_nan_is_refused_and_poisons_nothing() -> None:
@@ -100,9 +100,9 @@ def test_r21_one_nan_is_refused_and_poisons_nothing() -> None:
     with pytest.raises(NonFiniteError, match="key 'w', rank 1: 1 of 1000") as raised:
         [encoder.prepare(poisoned, HALF, 5), other.prepare(finite, HALF, 5)]
     assert (raised.value.key, raised.value.rank, raised.value.count) == ("w", 1, 1)
-    for one in (encoder, other):  # the same round may be pushed again
-        assert np.isfinite(received(one, push(one, finite, round=5))).all()
-        assert np.isfinite(one.state()["residual"]).all()
+    for sender in (encoder, other):  # the same round may be pushed again
+        assert np.isfinite(received(sender, push(sender, finite, round=5))).all()
+        assert np.isfinite(sender.state()["residual"]).all()
 
 
 def test_r21_propagated_nan_is_visible_and_leaves_no_trace() -> None:
@@ -140,9 +140,11 @@ def test_r10_a_strided_gradient_is_encoded_as_its_copy(rng: np.random.Generator)
     base = rng.standard_normal((64, 64)).astype(np.float32)
     row = base[0]
     for view in (base.T, base[::2], base[::-1], np.asfortranarray(base), np.broadcast_to(row, (64, 64))):
-        one, other = KeyEncoder("w", view.size, F4), KeyEncoder("w", view.size, F4)
-        own, expected = push(one, view), push(other, np.ascontiguousarray(view))
-        assert [chunk.payload.data.tobytes() for chunk in own] == [chunk.payload.data.tobytes() for chunk in expected]
+        strided, other = KeyEncoder("w", view.size, F4), KeyEncoder("w", view.size, F4)
+        actual, expected = push(strided, view), push(other, np.ascontiguousarray(view))
+        assert [chunk.payload.data.tobytes() for chunk in actual] == [
+            chunk.payload.data.tobytes() for chunk in expected
+        ]
 
 
 @pytest.mark.parametrize(("shape", "expected"), [((), [3.25]), ((0,), []), ((3, 0), []), ((1,), [3.25])])

@@ -38,7 +38,9 @@ SETTINGS: list[dict[str, Any]] = [
     {"type": "terngrad", "clip": 0, "bucket_size": 64},
     {"type": "natural"},
 ]
-every = pytest.mark.parametrize("setting", SETTINGS, ids=lambda one: "-".join(str(value) for value in one.values()))
+every = pytest.mark.parametrize(
+    "setting", SETTINGS, ids=lambda setting: "-".join(str(value) for value in setting.values())
+)
 
 
 # --- R11: edge shapes ------------------------------------------------------------------------------------------------
@@ -94,15 +96,15 @@ def test_r17_half_precision_is_that_of_float32_cast_back(
     for round in (1, 2, 3):
         gradient: Any = rng.standard_normal(n).astype(dtype)
         chunks = push(half, gradient, setting, round)
-        own = received(half, chunks).astype(dtype)
+        decoded = received(half, chunks).astype(dtype)
         if setting["type"] in ("fp16", "bf16"):  # two bytes for two bytes: they travel raw, which is exact
             assert {chunk.codec for chunk in chunks} == {"none"}
             expected = gradient
         else:
             expected = received(single, push(single, gradient.astype(np.float32), setting, round)).astype(dtype)
             assert {chunk.codec for chunk in chunks} == {setting["type"]}
-        assert own.dtype == dtype
-        assert np.array_equal(own, expected)  # a sum that begins with 0 has no -0
+        assert decoded.dtype == dtype
+        assert np.array_equal(decoded, expected)  # a sum that begins with 0 has no -0
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
@@ -150,11 +152,11 @@ def test_r20_zeros_decode_to_zeros_and_nothing_to_nan(setting: dict[str, Any], r
 
 @pytest.mark.parametrize("name", ["fp8", "int8", "1bit", "terngrad"])
 def test_r20_other_blocks_are_as_if_alone(name: str, rng: np.random.Generator) -> None:
-    whole = rng.standard_normal(4096).astype(np.float32)
-    holed = whole.copy()
+    intact = rng.standard_normal(4096).astype(np.float32)
+    holed = intact.copy()
     holed[1024:2048] = 0
     first, second = KeyEncoder("w", 4096, F4), KeyEncoder("w", 4096, F4)
-    a, b = (received(one, push(one, x, {"type": name})) for one, x in ((first, whole), (second, holed)))
+    a, b = (received(sender, push(sender, x, {"type": name})) for sender, x in ((first, intact), (second, holed)))
     assert a[:1024].tolist() == b[:1024].tolist()
     assert a[2048:].tolist() == b[2048:].tolist()
 

@@ -49,8 +49,8 @@ def install(folder: Path) -> dict[str, str]:
     info.mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: tenths\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text("[gradkv.codecs]\ntenths = tenths:Tenths\n")
-    own = str(Path(kvstore.__file__).resolve().parents[1])
-    return {"PYTHONPATH": os.pathsep.join([str(folder), own])}
+    root = str(Path(kvstore.__file__).resolve().parents[1])
+    return {"PYTHONPATH": os.pathsep.join([str(folder), root])}
 
 
 def use() -> Any:

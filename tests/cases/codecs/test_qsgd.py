@@ -24,11 +24,11 @@ def through(gradient: Any, params: dict[str, Any], dtype: Any = F4, chunk: int =
     """What arrives of one push, as float64, and the bytes it took."""
     flat = np.asarray(gradient).reshape(-1)
     encoder, out, sent = KeyEncoder("w", flat.size, np.dtype(dtype), chunk_elements=chunk), np.zeros(flat.size), 0
-    for one in encoder.encode(encoder.prepare(gradient, parse_params(params))):
-        ctx = Context("w", one.n, one.index, one.offset, dtype=encoder.dtype)
-        codec_named(one.codec).open(one.payload, ctx)
-        codec_named(one.codec).decode_add(one.payload, out[one.offset : one.offset + one.n], ctx)
-        sent += one.nbytes
+    for encoded in encoder.encode(encoder.prepare(gradient, parse_params(params))):
+        ctx = Context("w", encoded.n, encoded.index, encoded.offset, dtype=encoder.dtype)
+        codec_named(encoded.codec).open(encoded.payload, ctx)
+        codec_named(encoded.codec).decode_add(encoded.payload, out[encoded.offset : encoded.offset + encoded.n], ctx)
+        sent += encoded.nbytes
     return out, sent
 
 
@@ -71,9 +71,9 @@ def test_r23_levels_and_buckets_at_the_edges(coding: str, levels: int) -> None:
     for bucket in (1, 2, 7, 64, n - 1, n, n + 1, 10 * n):
         params = {"type": "qsgd", "coding": coding, "levels": levels, "bucket_size": bucket}
         for place, value in ((0, 1.5), (150, -2.25), (n - 1, -0.1)):
-            one = np.zeros(n, np.float32)
-            one[place] = value
-            assert direct(one, params).tolist() == one.astype(float).tolist()
+            spike = np.zeros(n, np.float32)
+            spike[place] = value
+            assert direct(spike, params).tolist() == spike.astype(float).tolist()
         x = np.random.default_rng(bucket).standard_normal(n).astype(np.float32)
         out = direct(x, params)
         largest = int(np.abs(x).argmax())
@@ -139,8 +139,8 @@ def test_r23_workers_round_differently_through_servers(run_here: Any) -> None:
     """Errors of two workers add up as variances (2 x), not as the same error twice (4 x)."""
     gradient = np.random.default_rng(1).standard_normal(100_000).astype(np.float32)
     single = through(gradient, {"type": "qsgd", "bits": 8})[0] - gradient
-    one = float((single**2).sum() / (gradient**2).sum())
+    single_error = float((single**2).sum() / (gradient**2).sum())
     first, second = run_here(qsgd_worker, workers=2, servers=2, env={"KVSTORE_CHUNK_ELEMENTS": "16384"}).ok()
     assert first[2] == second[2]
-    assert 1.8 * one < first[0] < 2.2 * one
+    assert 1.8 * single_error < first[0] < 2.2 * single_error
     assert first[1] < 0.26 * 400_000

@@ -60,31 +60,34 @@ def train(path: str, snapshot: str, epochs: int, regular: float) -> dict[str, An
     with kvstore.create("dist_sync") as kv:
         bounds = np.linspace(0, len(labels), kv.num_workers + 1).astype(int)
         rows = slice(bounds[kv.rank], bounds[kv.rank + 1])
-        own = Logistic(features[rows], labels[rows], regular)
+        local_problem = Logistic(features[rows], labels[rows], regular)
         with warnings.catch_warnings(record=True) as told:
             warnings.simplefilter("always")
             run = kvstore.QSVRG(
                 kv,
                 {"w": np.zeros(features.shape[1])},
-                own.full,
-                own.sample,
-                samples=len(own.b),
+                local_problem.full,
+                local_problem.sample,
+                samples=len(local_problem.b),
                 lr=0.4 / (0.25 + regular),  # L = 1/4 + regular for rows of norm 1
                 epoch_len=20,
                 snapshot=snapshot,
-                objective=own.objective,
+                objective=local_problem.objective,
             )
-        return {"f": [epoch.objective for epoch in run.epochs(epochs)], "told": [str(one.message) for one in told]}
+        return {
+            "f": [epoch.objective for epoch in run.epochs(epochs)],
+            "told": [str(warning.message) for warning in told],
+        }
 
 
 def optimum(features: Any, labels: Any) -> float:
     """f* by Newton's method."""
-    w, whole = np.zeros(features.shape[1]), Logistic(features, labels, REGULAR)
+    w, problem = np.zeros(features.shape[1]), Logistic(features, labels, REGULAR)
     for _ in range(30):
         p = 1 / (1 + np.exp(-(features @ w)))
         hessian = (features.T * (p * (1 - p))) @ features / len(labels) + REGULAR * np.eye(len(w))
-        w -= np.linalg.solve(hessian, whole.full({"w": w})["w"])
-    return whole.objective({"w": w})
+        w -= np.linalg.solve(hessian, problem.full({"w": w})["w"])
+    return problem.objective({"w": w})
 
 
 def trained(run_here: Any, folder: Path, name: str, snapshot: str, epochs: int) -> tuple[Any, list[str]]:

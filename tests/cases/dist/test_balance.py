@@ -40,7 +40,7 @@ def balance() -> Any:
 
 
 def placement(status: Any) -> Any:
-    return {rank: sorted((str(key["key"]), key["chunks"]) for key in one["keys"]) for rank, one in status.items()}
+    return {rank: sorted((str(key["key"]), key["chunks"]) for key in server["keys"]) for rank, server in status.items()}
 
 
 def test_r60_servers_share_the_load_and_everybody_sees_it(run_job: Any) -> None:
@@ -56,9 +56,9 @@ def test_r60_servers_share_the_load_and_everybody_sees_it(run_job: Any) -> None:
         assert counted["raw_bytes"] / counted["sent_bytes"] >= 14
         assert counted["encode_seconds"] > 0
         assert result["total"]["raw_bytes"] == result["raw"] + 8_000_000
-    one, two = again[0]["status"]["servers"], first[0]["status"]["servers"]
-    assert placement(one) == placement(two)
-    for servers, workers in ((one, 1), (two, 2)):
+    one_worker, two_workers = again[0]["status"]["servers"], first[0]["status"]["servers"]
+    assert placement(one_worker) == placement(two_workers)
+    for servers, workers in ((one_worker, 1), (two_workers, 2)):
         received = [server["totals"]["raw_bytes"] for server in servers.values()]
         assert sum(received) == workers * (first[0]["raw"] + 8_000_000)
         assert max(received) <= 1.5 * sum(received) / 4, received

@@ -80,7 +80,7 @@ def added_codes() -> Any:
 
 def test_r15_codes_of_two_workers_are_added(run_here: Any) -> None:
     ramp = (np.arange(100, dtype=np.float32) - 50) / 25
-    signs = [np.where(one >= 0.5, 0.5, np.where(one <= -0.5, -0.5, 0)) for one in (ramp, -2 * ramp)]
+    signs = [np.where(gradient >= 0.5, 0.5, np.where(gradient <= -0.5, -0.5, 0)) for gradient in (ramp, -2 * ramp)]
     for result in run_here(added_codes, uses=[full, decoded], env=SMALL_CHUNKS).ok():
         assert result == [[-0.5, 0.0, -0.5], [1.0, 1.0], (signs[0] + signs[1]).tolist()]
 

@@ -86,19 +86,19 @@ def by_norm_of_one_array() -> Any:
 
 
 def test_r06_any_number_of_servers_gives_what_one_gives(run_here: Any) -> None:
-    one, three = (
+    one_server, three_servers = (
         run_here(shapes_and_rules, servers=servers, uses=[values], modules=OWN_RULES, env=SMALL_CHUNKS).ok()
         for servers in (1, 3)
     )
     for rank in (0, 1):
-        assert one[rank]["small"] == three[rank]["small"] == [4, 2, 0, 8] * 2
-        assert [one[rank]["cut"][start : start + 4] for start in (0, 64, 128, 192)] == [
+        assert one_server[rank]["small"] == three_servers[rank]["small"] == [4, 2, 0, 8] * 2
+        assert [one_server[rank]["cut"][start : start + 4] for start in (0, 64, 128, 192)] == [
             [20, 10, 0, 64], [20, 10, 64, 64], [20, 10, 128, 64], [20, 10, 192, 8]
         ]  # fmt: skip
         for rule in ("cut", "sgd", "momentum", "adam", "by_norm"):
-            assert three[rank][rule] == one[0][rule], f"{rule} differs between 1 and 3 servers"
-        np.testing.assert_allclose(three[rank]["by_norm"], by_norm_of_one_array(), rtol=1e-5, atol=1e-6)
-        refused = three[rank]["refused"]
+            assert three_servers[rank][rule] == one_server[0][rule], f"{rule} differs between 1 and 3 servers"
+        np.testing.assert_allclose(three_servers[rank]["by_norm"], by_norm_of_one_array(), rtol=1e-5, atol=1e-6)
+        refused = three_servers[rank]["refused"]
         assert refused[0] == "ConfigError" and "by_norm" in refused[1] and "before init" in refused[1]
 
 

@@ -67,12 +67,12 @@ def test_all_ranks_hold_the_same_bits_also_in_a_resumed_run(run_here: Any, tmp_p
     env = {**CHUNKS, "PYTHONHASHSEED": "0"}
     path = str(tmp_path / "saved")
     args = {"path": path, "optimizer": optimizer}
-    one, other = run_here(rounds_before_and_after_a_save, servers=2, uses=[train], env=env, args=args).ok()
-    assert one == other
-    assert one["first"] and one["again"] == [True]
-    assert one["ratio"] > 11, "a float32 takes 2 bits and a half-precision number too"
+    first, second = run_here(rounds_before_and_after_a_save, servers=2, uses=[train], env=env, args=args).ok()
+    assert first == second
+    assert first["first"] and first["again"] == [True]
+    assert first["ratio"] > 11, "a float32 takes 2 bits and a half-precision number too"
     resumed = run_here(rounds_after_a_load, servers=1, uses=[train], env=env, args={"path": path})
-    assert resumed.ok() == [one["rest"]] * 2
+    assert resumed.ok() == [first["rest"]] * 2
 
 
 def refused() -> Any:

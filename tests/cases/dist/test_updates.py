@@ -94,13 +94,13 @@ def train_asynchronously() -> Any:
     kv.set_optimizer("sgd", learning_rate=0.5)
     for _ in range(100):
         kv.push("w", np.full(200, 4, np.float32))
-    own = kv.pull("w")
+    after_pushes = kv.pull("w")
     kv.barrier()
     last = kv.pull("w")
     kv.close()
     return {
         "initial": bool((pulled == first).all()), "without": without, "unchanged": unchanged,
-        "own": float((first - own).min()), "exact": bool((last == first - 0.5 * 4 * 300).all()),
+        "own": float((first - after_pushes).min()), "exact": bool((last == first - 0.5 * 4 * 300).all()),
     }  # fmt: skip
 
 

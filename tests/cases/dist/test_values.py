@@ -134,10 +134,10 @@ def overwriting() -> Any:
     with kvstore.create("dist_sync") as kv:
         kv.init(["w", "residual", "state"], [full(1)] * 3)
         again = caught(kv.init, "w", full(2))
-        kept = kv.pull("w")[0].item()
+        unchanged = kv.pull("w")[0].item()
         kv.barrier()
-        given = full(2 if kv.rank == 0 else 99)
-        overwritten = kv.broadcast("w", given)[0].item()
+        offered = full(2 if kv.rank == 0 else 99)
+        overwritten = kv.broadcast("w", offered)[0].item()
         kv.set_gradient_compression({"type": "2bit", "threshold": 0.5})
         kv.push("residual", full(0.25))
         kv.broadcast("residual", full(5))
@@ -155,7 +155,7 @@ def overwriting() -> Any:
         state = kv.pushpull("state", full(1))[0].item()
         shape = kv.broadcast("w", np.ones((3, 5), np.float64)).shape
         return {
-            "again": again, "kept": kept, "overwritten": overwritten, "residual": residual, "state": state,
+            "again": again, "kept": unchanged, "overwritten": overwritten, "residual": residual, "state": state,
             "shape": shape, "sizes": sizes, "redefined": kv.pushpull("w", np.ones((3, 5), np.float64)).tolist(),
         }  # fmt: skip
 
@@ -181,19 +181,19 @@ def strided(layouts: list[str]) -> Any:
                 kv.set_gradient_compression({"type": "2bit", "threshold": 0.5})
             for layout in layouts:
                 array = laid_out(layout, seed=kv.rank)
-                one, other = f"{compression} {layout}", f"{compression} {layout}, contiguous"
-                kv.init([one, other], [laid_out(layout, 7), np.ascontiguousarray(laid_out(layout, 7))])
-                if not np.array_equal(kv.pull(one), laid_out(layout, 7)):
-                    wrong.append(f"{one}: init")
-                kv.push([one, other], [array, np.ascontiguousarray(array)])
+                key, contiguous_key = f"{compression} {layout}", f"{compression} {layout}, contiguous"
+                kv.init([key, contiguous_key], [laid_out(layout, 7), np.ascontiguousarray(laid_out(layout, 7))])
+                if not np.array_equal(kv.pull(key), laid_out(layout, 7)):
+                    wrong.append(f"{key}: init")
+                kv.push([key, contiguous_key], [array, np.ascontiguousarray(array)])
                 around = np.full((26, 45), -9.0, np.float32)
                 out = around[1:25:2, 1:41:2]
-                kv.pull(one, out)
-                if not np.array_equal(out, kv.pull(other)) or not out.any():
-                    wrong.append(f"{one}: {out} instead of {kv.pull(other)}")
+                kv.pull(key, out)
+                if not np.array_equal(out, kv.pull(contiguous_key)) or not out.any():
+                    wrong.append(f"{key}: {out} instead of {kv.pull(contiguous_key)}")
                 out[...] = -9.0
                 if (around != -9.0).any():
-                    wrong.append(f"{one}: elements around `out` were written")
+                    wrong.append(f"{key}: elements around `out` were written")
     return wrong
 
 
@@ -263,13 +263,13 @@ def sums_and_steps(average: bool) -> Any:
         # Linear regression on 12 samples, an equal part of them on each worker.
         rng = np.random.default_rng(3)
         inputs, target = rng.standard_normal((12, 5)).astype(np.float32), rng.standard_normal(12).astype(np.float32)
-        own = slice(kv.rank * 12 // kv.num_workers, (kv.rank + 1) * 12 // kv.num_workers)
+        rows = slice(kv.rank * 12 // kv.num_workers, (kv.rank + 1) * 12 // kv.num_workers)
         kv.set_optimizer("sgd", learning_rate=0.1, momentum=0.9, rescale_grad=1.0 if average else 1 / kv.num_workers)
         weights = np.zeros(5, np.float32)
         kv.init("weights", weights)
         for _ in range(5):
-            error = inputs[own] @ weights - target[own]
-            weights = kv.pushpull("weights", inputs[own].T @ error / len(error))
+            error = inputs[rows] @ weights - target[rows]
+            weights = kv.pushpull("weights", inputs[rows].T @ error / len(error))
         return {**found, "weights": weights.tolist()}
 
 

@@ -43,7 +43,7 @@ def test_r53_any_number_of_peers(peers: int, links: dict[str, int]) -> None:
         np.testing.assert_allclose(cluster.flat().mean(0), mean, atol=1e-6)
         spreads.append(cluster.flat().std(0).max())
     if peers > 1:
-        assert not any(one & other for one, other in pairwise(idle)), idle
+        assert not any(earlier & later for earlier, later in pairwise(idle)), idle
         assert spreads[-1] <= 1e-3 * max(spreads[0], 1e-3)
         assert all(late <= early + 1e-6 for early, late in zip(spreads, spreads[3:], strict=False)), spreads
     assert all(not trainer.errors and trainer.history == list(range(1, 41)) for trainer in cluster.trainers)
@@ -79,16 +79,18 @@ def test_r55_late_joiners() -> None:
     cluster = GossipCluster(3, seed=5, step=step)
     cluster.train(20)
     for count in (1, 3):
-        round = max(one.round for one in cluster.trainers)
+        round = max(trainer.round for trainer in cluster.trainers)
         joiners = [cluster.join() for _ in range(count)]
         cluster.train(round + 20)
-        for one in joiners:
-            assert not one.errors
-            assert b"".join(value.tobytes() for value in one.first.values()) in seen
-            assert one.history[0] <= round + 4
-            assert len(one.history) >= 16, "it missed rounds after it had come"
-    assert sorted(one.machine.rank for one in cluster.trainers) == list(range(7))
-    assert all(one.history == list(range(1, one.round + 1)) for one in cluster.trainers[:3]), "members lost rounds"
+        for joiner in joiners:
+            assert not joiner.errors
+            assert b"".join(value.tobytes() for value in joiner.first.values()) in seen
+            assert joiner.history[0] <= round + 4
+            assert len(joiner.history) >= 16, "it missed rounds after it had come"
+    assert sorted(trainer.machine.rank for trainer in cluster.trainers) == list(range(7))
+    assert all(trainer.history == list(range(1, trainer.round + 1)) for trainer in cluster.trainers[:3]), (
+        "members lost rounds"
+    )
 
 
 def test_r55_a_joiner_waits_for_a_job_that_is_not_complete(by_hand: Any) -> None:
@@ -160,5 +162,5 @@ def test_killed_in_the_middle_of_an_exchange(run_job: Any, when: str) -> None:
     assert found.code != 0, "the launch tells that a worker failed"
     rest = [found.results[rank] for rank in (0, 2, 3)]
     assert None not in rest, found.output
-    assert all(one == rest[0] for one in rest)
+    assert all(result == rest[0] for result in rest)
     assert rest[0][:2] == [30, True]

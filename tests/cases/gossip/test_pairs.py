@@ -18,11 +18,11 @@ def test_r56_bad_measurements_still_give_valid_pairs_on_good_links(measured: boo
     for rank in range(peers):
         book.join(rank)
         matcher.join(rank, 0)
-    for one in range(peers if measured else 0):
-        for other in set(range(peers)) - {one}:
-            speed = {(0, 1): 0.01e6, (2, 3): 0.0, (5, 0): 2e6}.get((one, other), 4e6)
-            if {one, other} != {4, 5}:  # this link was never measured
-                book.report(one, other, speed, 0)
+    for worker in range(peers if measured else 0):
+        for other in set(range(peers)) - {worker}:
+            speed = {(0, 1): 0.01e6, (2, 3): 0.0, (5, 0): 2e6}.get((worker, other), 4e6)
+            if {worker, other} != {4, 5}:  # this link was never measured
+                book.report(worker, other, speed, 0)
     used = dict.fromkeys([(0, 1), (2, 3), (4, 5)], 0)
     met = []
     for round in range(1, rounds + 1):
@@ -45,6 +45,6 @@ def test_r56_bad_measurements_still_give_valid_pairs_on_good_links(measured: boo
 def test_r56_partners_select_alike_rounds_differ_and_everything_is_exchanged() -> None:
     elements, c = 10_000, 20
     drawn = [masks(56, round, [elements], c)[0] for round in range(1, 10 * c + 1)]
-    assert all(np.array_equal(one, masks(56, round, [elements], c)[0]) for round, one in enumerate(drawn, 1))
-    assert len({one.tobytes() for one in drawn}) == len(drawn)
+    assert all(np.array_equal(mask, masks(56, round, [elements], c)[0]) for round, mask in enumerate(drawn, 1))
+    assert len({mask.tobytes() for mask in drawn}) == len(drawn)
     assert len(np.unique(np.concatenate(drawn))) >= 0.99 * elements

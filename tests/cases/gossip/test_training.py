@@ -22,15 +22,15 @@ def train(*options: str) -> dict[str, tuple[float, float, float]]:
     result = subprocess.run(command, env=one_thread, capture_output=True, text=True, timeout=1200, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     rows = [line.strip("| ").split(" | ")[2:6] for line in result.stdout.splitlines() if line.startswith("|")]
-    return {name: (float(mean.split(" ±")[0]), float(own), float(size)) for name, mean, own, size in rows}
+    return {name: (float(mean.split(" ±")[0]), float(per_worker), float(size)) for name, mean, per_worker, size in rows}
 
 
 @pytest.mark.slow
 def test_a11_mean_model_is_as_good_as_synchronous_sgd_for_an_eightieth_of_the_traffic() -> None:
     exchanges = ("--exchange", "synchronous SGD", "--exchange", "gossip, c = 100")
     found = train("--seeds", "2", "--rounds", ROUNDS, "--dealt", "alike", *exchanges)
-    (whole, _, all_bytes), (gossip, _, some_bytes) = found["synchronous SGD"], found["gossip, c = 100"]
-    assert gossip >= whole - 1 > 90
+    (synchronous, _, all_bytes), (gossip, _, some_bytes) = found["synchronous SGD"], found["gossip, c = 100"]
+    assert gossip >= synchronous - 1 > 90
     assert 0 < some_bytes <= all_bytes / 80
 
 

@@ -67,11 +67,11 @@ def test_one_element_alone_arrives_exactly(codec: Eden) -> None:
 
 @pytest.mark.parametrize("codec", [Drive(DriveParams(scaled=True)), Eden(EdenParams(scaled=True))])
 def test_scaled_is_a_contraction(codec: Eden) -> None:
-    one = np.zeros(64, np.float32)
-    one[5] = -3.4e38
+    spike = np.zeros(64, np.float32)
+    spike[5] = -3.4e38
     for n in (8, 13, 64):
-        sent = decoded(codec, one[:n], Context("w", n)).astype(np.float64)
-        assert np.linalg.norm(sent - one[:n]) <= 3.4e38 * (1 + 1e-6)
+        sent = decoded(codec, spike[:n], Context("w", n)).astype(np.float64)
+        assert np.linalg.norm(sent - spike[:n]) <= 3.4e38 * (1 + 1e-6)
     assert codec.feedback
     assert not codec.unbiased
     with pytest.raises(ParameterError, match="scaled=true"):

@@ -63,10 +63,10 @@ def test_error_feedback_delivers_everything_in_time(rng: np.random.Generator) ->
     for round in range(1, 61):
         (chunk,) = encoder.encode(encoder.prepare(x, PowerSgdParams(), round))
         PowerSgd().decode_add(chunk.payload, total, Context("w", 576))
-    kept = encoder.state()
-    assert np.allclose(total + kept["residual"], 60 * x.reshape(-1), rtol=1e-3, atol=1e-3)
-    assert np.linalg.norm(kept["residual"]) < 30 * np.linalg.norm(x)  # bounded, while 60 x were given
-    assert kept["state/powersgd/0/q"].shape == (48,)
+    state = encoder.state()
+    assert np.allclose(total + state["residual"], 60 * x.reshape(-1), rtol=1e-3, atol=1e-3)
+    assert np.linalg.norm(state["residual"]) < 30 * np.linalg.norm(x)  # bounded, while 60 x were given
+    assert state["state/powersgd/0/q"].shape == (48,)
 
 
 @pytest.mark.parametrize("shape", [(), (9,), (0, 3), (2, 2), (1, 7)])

@@ -47,7 +47,7 @@ def decoded(payload: Payload, n: int) -> Any:
     return out
 
 
-def whole(n: int, s: int, coding: Coding = Coding.AUTO) -> Qsgd:
+def single_bucket(n: int, s: int, coding: Coding = Coding.AUTO) -> Qsgd:
     return Qsgd(QsgdParams(levels=s, bucket_size=n, norm="l2", coding=coding))
 
 
@@ -55,7 +55,7 @@ def whole(n: int, s: int, coding: Coding = Coding.AUTO) -> Qsgd:
     ("coding", "bits"), [("elias_dense", 3.310), ("elias_dense_nz", 2.942), ("elias_sparse", 2.755)]
 )
 def test_bits_per_dimension_of_a_gaussian(gaussian: Any, coding: str, bits: float) -> None:
-    payload = encoded(whole(N, 1024, Coding(coding)), gaussian)
+    payload = encoded(single_bucket(N, 1024, Coding(coding)), gaussian)
     assert abs(float(payload.meta["bits"]) / N - bits) < 0.01
     assert abs(8 * payload.nbytes / N - bits) < 0.01
 
@@ -63,8 +63,8 @@ def test_bits_per_dimension_of_a_gaussian(gaussian: Any, coding: str, bits: floa
 def test_bits_of_the_textbook_codes_on_a_constant() -> None:
     """The figures that 2.8 n + 32 would refuse: exactly 4 and 3 bits."""
     x = np.full(1 << 14, -0.3, np.float32)
-    assert encoded(whole(x.size, 128, Coding.ELIAS_DENSE), x).meta["bits"] == 4 * x.size
-    bits = int(encoded(whole(x.size, 128, Coding.ELIAS_SPARSE), x).meta["bits"])
+    assert encoded(single_bucket(x.size, 128, Coding.ELIAS_DENSE), x).meta["bits"] == 4 * x.size
+    bits = int(encoded(single_bucket(x.size, 128, Coding.ELIAS_SPARSE), x).meta["bits"])
     assert 3 * x.size <= bits <= 3 * x.size + 64 + 40  # a header of 64 bits
 
 
@@ -91,7 +91,7 @@ def test_bits_of_buckets(gaussian: Any) -> None:
 def test_unbiased_and_variance() -> None:
     """20,000 quantisations: the mean is within 4 sigma of each of 64 coordinates, the variance below its bound."""
     x = np.random.default_rng(0).standard_normal(64).astype(np.float32)  # fixed: 1 in 100 others is beyond 4 sigma
-    for codec, bound in ((whole(64, 8), 1.0), (Qsgd(QsgdParams(levels=3, bucket_size=64)), 64 / 36)):
+    for codec, bound in ((single_bucket(64, 8), 1.0), (Qsgd(QsgdParams(levels=3, bucket_size=64)), 64 / 36)):
         n, buckets = 20_000, np.tile(x, 500)  # a bucket each: every draw has random numbers of its own
         draws = np.concatenate(
             [decoded(encoded(codec, buckets, round=round), buckets.size) for round in range(n // 500)]
@@ -106,14 +106,14 @@ def test_unbiased_and_variance() -> None:
 
 def test_variance_and_sparsity_of_a_gaussian(gaussian: Any) -> None:
     norm = float((gaussian.astype(np.float64) ** 2).sum())
-    error = decoded(encoded(whole(N, 1024), gaussian), N) - gaussian.astype(np.float64)
+    error = decoded(encoded(single_bucket(N, 1024), gaussian), N) - gaussian.astype(np.float64)
     assert abs((error**2).sum() / norm - 0.1665) < 0.002
     for s in (1, 4, 16):
-        out = decoded(encoded(whole(N, s), gaussian), N).astype(np.float64)
+        out = decoded(encoded(single_bucket(N, s), gaussian), N).astype(np.float64)
         assert ((out - gaussian) ** 2).sum() / norm <= min(N / s**2, math.sqrt(N) / s)
         held = np.count_nonzero(out)
         assert held <= s * (s + math.sqrt(N))
-        payload = encoded(whole(N, s, Coding.ELIAS_SPARSE), gaussian)
+        payload = encoded(single_bucket(N, s, Coding.ELIAS_SPARSE), gaussian)
         paper = held * (3 * math.log2(max(2 * N / held, 2)) / 2 + 3) + 64  # Theorem 3.2 in shape, o(1) = 0
         assert float(payload.meta["bits"]) <= paper
 
@@ -161,7 +161,7 @@ def test_workers_rounds_and_keys_draw_differently() -> None:
     codec = Qsgd(QsgdParams(levels=1, bucket_size=4096))
     where = [{"rank": 0}, {"rank": 1}, {"round": 2}, {"seed": 1}, {"chunk": 1}]
     assert encoded(codec, x).data.tobytes() == encoded(codec, x, rank=0, round=1).data.tobytes()
-    errors = [decoded(encoded(codec, x, **one), 4096) - x for one in where]
+    errors = [decoded(encoded(codec, x, **place), 4096) - x for place in where]
     for i, a in enumerate(errors):
         for b in errors[:i]:
             assert abs(np.corrcoef(a, b)[0, 1]) < 5 / math.sqrt(4096)
@@ -176,9 +176,9 @@ def test_edges() -> None:
             codec = Qsgd(QsgdParams(norm=norm))
             assert encoded(codec, np.zeros(n, np.float32)).meta["bits"] == 0
             assert not decoded(encoded(codec, np.full(n, -0.0, np.float32)), n).any()
-            one = np.zeros(n, np.float32)
-            one[n // 2] = -3.4e38
-            assert decoded(encoded(codec, one), n).tolist() == one.tolist()
+            spike = np.zeros(n, np.float32)
+            spike[n // 2] = -3.4e38
+            assert decoded(encoded(codec, spike), n).tolist() == spike.tolist()
             tiny = np.full(n, 1e-42, np.float32)
             assert (np.abs(decoded(encoded(codec, tiny), n)) <= 1e-42 * math.sqrt(n) * 1.01).all()
             out = decoded(encoded(codec, np.full(n, 3.4e38, np.float32)), n)
@@ -202,10 +202,10 @@ def test_parameters() -> None:
         {"coding": "zip"},
         {"coding": "unary", "levels": 31},
     ]
-    for one in wrong:
+    for mistake in wrong:
         with pytest.raises(ParameterError) as error:
-            parse_params({"type": "qsgd", **one})
-        assert error.value.parameter in one
+            parse_params({"type": "qsgd", **mistake})
+        assert error.value.parameter in mistake
 
 
 def test_feedback_is_refused_unless_scaled() -> None:

@@ -49,17 +49,17 @@ def test_twins_agree(twin: Any, n: int, d: int, s: int, l2: bool, rng: np.random
 def test_fixed_width_in_one_pass_is_the_same(n: int, d: int, s: int, rng: np.random.Generator) -> None:
     for x in gradients(n, rng):
         expected = qsgd_numpy.quantise_fixed(x, d, s, False, 9, 1)
-        own = qsgd_numba.quantise_fixed(x, d, s, False, 9, 1)
-        assert [np.asarray(one).tobytes() for one in own] == [np.asarray(one).tobytes() for one in expected]
+        actual = qsgd_numba.quantise_fixed(x, d, s, False, 9, 1)
+        assert [np.asarray(array).tobytes() for array in actual] == [np.asarray(array).tobytes() for array in expected]
         if s in (7, 127) and d % 2 == 0:
             norms, levels = qsgd_numpy.quantise(x, d, s, False, 9, 1)
             for add in (False, True):
-                whole = np.full(n, 0.5, np.float32)
-                qsgd_numpy.dequantise(levels, norms, d, s, whole, add)
+                dequantised = np.full(n, 0.5, np.float32)
+                qsgd_numpy.dequantise(levels, norms, d, s, dequantised, add)
                 for module in (qsgd_numpy, qsgd_numba):
                     out = np.full(n, 0.5, np.float32)
-                    module.decode_fixed(own[1], norms, d, 1 + s.bit_length(), out, add)
-                    assert out.tobytes() == whole.tobytes()
+                    module.decode_fixed(actual[1], norms, d, 1 + s.bit_length(), out, add)
+                    assert out.tobytes() == dequantised.tobytes()
 
 
 @pytest.mark.gpu

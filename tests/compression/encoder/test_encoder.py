@@ -58,9 +58,12 @@ def test_chunks_cover_the_key_in_order() -> None:
 
 def test_chunks_do_not_change_the_result(rng: np.random.Generator) -> None:
     gradients = rng.standard_normal((3, 1000)).astype(np.float32)
-    one, many = KeyEncoder("w", 1000, F4), KeyEncoder("w", 1000, F4, chunk_elements=64)
+    unchunked, chunked = KeyEncoder("w", 1000, F4), KeyEncoder("w", 1000, F4, chunk_elements=64)
     for gradient in gradients:
-        assert received(one, push(one, gradient)).tobytes() == received(many, push(many, gradient)).tobytes()
+        assert (
+            received(unchunked, push(unchunked, gradient)).tobytes()
+            == received(chunked, push(chunked, gradient)).tobytes()
+        )
 
 
 def test_chunks_are_encoded_when_asked_for() -> None:
@@ -77,8 +80,8 @@ def test_other_floats_are_encoded_as_float32(dtype: type, rng: np.random.Generat
     gradient: Any = rng.standard_normal(1000).astype(dtype)
     half, single = KeyEncoder("w", 1000, np.dtype(dtype)), KeyEncoder("w", 1000, F4)
     for _ in range(3):
-        own, expected = push(half, gradient), push(single, gradient.astype(np.float32))
-        assert own[0].payload.data.tobytes() == expected[0].payload.data.tobytes()
+        actual, expected = push(half, gradient), push(single, gradient.astype(np.float32))
+        assert actual[0].payload.data.tobytes() == expected[0].payload.data.tobytes()
     assert half.state()["residual"].tobytes() == single.state()["residual"].tobytes()
 
 
@@ -221,8 +224,8 @@ def test_state_is_saved_and_loaded() -> None:
     encoder, other = KeyEncoder("w", 64, F4, chunk_elements=32), KeyEncoder("w", 64, F4)
     push(encoder, np.resize(floats(0.4, -3), 64))
     other.load_state(encoder.state())
-    own, expected = push(other, np.zeros(64, np.float32)), push(encoder, np.zeros(64, np.float32))
-    assert received(other, own).tobytes() == received(encoder, expected).tobytes()
+    actual, expected = push(other, np.zeros(64, np.float32)), push(encoder, np.zeros(64, np.float32))
+    assert received(other, actual).tobytes() == received(encoder, expected).tobytes()
     other.reset()
     assert other.state() == {}
     assert not received(other, push(other, np.zeros(64, np.float32))).any()

@@ -36,9 +36,9 @@ def test_what_is_sent_and_unsent_adds_up_to_the_momentum(codec: str, rng: np.ran
         u = 0.5 * u + g
         total += u
         sent += push(encoder, g, params, round)
-    kept = encoder.state()
-    assert np.allclose(kept["momentum"], u, atol=1e-5)
-    assert np.allclose(sent + kept.get("residual", 0), total, atol=1e-4)
+    state = encoder.state()
+    assert np.allclose(state["momentum"], u, atol=1e-5)
+    assert np.allclose(sent + state.get("residual", 0), total, atol=1e-4)
     assert np.abs(sent).max() > 0
 
 

@@ -29,8 +29,8 @@ def train(params: dict[str, Any], scale: float, rng: np.random.Generator, rounds
             for encoder, gradient in zip(encoders, gradients, strict=True)
         ]
         policy.watch.look(prepared)
-        for one in prepared:
-            list(one.encoder.encode(one))
+        for prepared_push in prepared:
+            list(prepared_push.encoder.encode(prepared_push))
     return encoders
 
 

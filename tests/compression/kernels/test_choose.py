@@ -46,10 +46,10 @@ def test_quantise2_equals_the_reference(twobit: Any, rng: np.random.Generator, t
         residual = rng.choice(np.append(special, np.float32(threshold / 3)), n).astype(np.float32)
         residual[np.abs(residual) > 1e20] = 0
         expected_residual, own_residual = residual.copy(), residual.copy()
-        expected, own = np.full(packed_size(n), 255, np.uint8), np.full(packed_size(n), 255, np.uint8)
+        expected, actual = np.full(packed_size(n), 255, np.uint8), np.full(packed_size(n), 255, np.uint8)
         reference.quantise2(gradient, expected_residual, threshold, share * threshold, expected)
-        twobit.quantise2(gradient, own_residual, threshold, share * threshold, own)
-        assert same_bits(own, expected), n
+        twobit.quantise2(gradient, own_residual, threshold, share * threshold, actual)
+        assert same_bits(actual, expected), n
         assert same_bits(own_residual, expected_residual), n
 
 
@@ -84,10 +84,10 @@ def test_decode_of_any_bytes_equals_the_reference(twobit: Any, rng: np.random.Ge
         data = rng.integers(0, 256, packed_size(n), dtype=np.uint8)  # all four codes, 01 too
         start = rng.choice(edges(0.1), n).astype(np.float32)
         for add in (False, True):
-            own, expected = start.copy(), start.copy()
-            twobit.decode2([data], 0.1, own, add)
+            actual, expected = start.copy(), start.copy()
+            twobit.decode2([data], 0.1, actual, add)
             reference.decode2([data], 0.1, expected, add)
-            assert same_bits(own, expected), (add, n)
+            assert same_bits(actual, expected), (add, n)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 8, MOST_SUMMED])
@@ -95,12 +95,12 @@ def test_k_way_sum_equals_the_reference_in_any_order(twobit: Any, rng: np.random
     for n in (0, 1, 33, 1000, 16384 + 17):
         data = [rng.integers(0, 256, packed_size(n), dtype=np.uint8) for _ in range(workers)]
         start = rng.standard_normal(n).astype(np.float32)
-        own, expected, shuffled = start.copy(), start.copy(), start.copy()
-        twobit.decode2(data, 0.1, own, True)
+        actual, expected, shuffled = start.copy(), start.copy(), start.copy()
+        twobit.decode2(data, 0.1, actual, True)
         twobit.decode2([data[i] for i in rng.permutation(workers)], 0.1, shuffled, True)
         reference.decode2(data, 0.1, expected, True)
-        assert same_bits(own, expected)
-        assert same_bits(own, shuffled)
+        assert same_bits(actual, expected)
+        assert same_bits(actual, shuffled)
 
 
 def test_k_way_sum_counts_to_the_last_worker(twobit: Any) -> None:

@@ -33,11 +33,11 @@ def test_every_float_is_compressed(dtype: type) -> None:
 
 @pytest.mark.parametrize("dtype", [np.int8, np.int32, np.int64, np.uint8, np.bool_, np.complex64])
 def test_integers_are_raw_under_one_setting_and_an_error_by_name(dtype: type) -> None:
-    own = CompressionPolicy.parse({"type": "2bit"}, {"counts*": {"type": "2bit"}, "raw*": {"type": "none"}})
-    assert own.params_for("w", 9, np.dtype(dtype)) is RAW
-    assert own.params_for("raw1", 9, np.dtype(dtype)) == RAW
+    per_key = CompressionPolicy.parse({"type": "2bit"}, {"counts*": {"type": "2bit"}, "raw*": {"type": "none"}})
+    assert per_key.params_for("w", 9, np.dtype(dtype)) is RAW
+    assert per_key.params_for("raw1", 9, np.dtype(dtype)) == RAW
     with pytest.raises(ParameterError, match=rf"'counts1'.*'counts\*'.*{np.dtype(dtype).name}") as raised:
-        own.params_for("counts1", 9, np.dtype(dtype))
+        per_key.params_for("counts1", 9, np.dtype(dtype))
     assert raised.value.key == "counts1"
 
 

@@ -34,17 +34,17 @@ def frames(values: Any = VALUES) -> Sequence[Frame]:
 
 @pytest.mark.parametrize("order", list(permutations(["values", "answer", "values again", "answer again"])))
 def test_done_once_both_have_promised(order: tuple[str, ...]) -> None:
-    one = exchange()
+    receiver = exchange()
     seen: set[str] = set()
     for event in order:
         if event.startswith("values"):
-            assert one.receive(offer(1), frames()) == Exchanged(rank=0, round=5)
+            assert receiver.receive(offer(1), frames()) == Exchanged(rank=0, round=5)
         else:
-            one.receive_answer(Exchanged(rank=1, round=5))
+            receiver.receive_answer(Exchanged(rank=1, round=5))
         seen.add(event.split()[0])
-        assert one.outcome is (Outcome.DONE if len(seen) == 2 else None)
-    assert one.received is not None
-    np.testing.assert_array_equal(one.received, VALUES)
+        assert receiver.outcome is (Outcome.DONE if len(seen) == 2 else None)
+    assert receiver.received is not None
+    np.testing.assert_array_equal(receiver.received, VALUES)
 
 
 @pytest.mark.parametrize(
@@ -60,30 +60,30 @@ def test_done_once_both_have_promised(order: tuple[str, ...]) -> None:
 def test_wrong_values_fail_the_exchange_before_they_are_acknowledged(
     message: Exchange, content: Sequence[Frame], reason: str
 ) -> None:
-    one = exchange()
-    answer = one.receive(message, content)
+    receiver = exchange()
+    answer = receiver.receive(message, content)
     assert answer.failure is not None
     assert reason in answer.failure.text
-    assert one.outcome is Outcome.FAILED
-    assert reason in one.reason
-    one.receive_answer(Exchanged(rank=1, round=5))
-    assert one.receive(offer(1), frames()).failure is not None, "the peer was told that it failed"
-    assert one.outcome is Outcome.FAILED
+    assert receiver.outcome is Outcome.FAILED
+    assert reason in receiver.reason
+    receiver.receive_answer(Exchanged(rank=1, round=5))
+    assert receiver.receive(offer(1), frames()).failure is not None, "the peer was told that it failed"
+    assert receiver.outcome is Outcome.FAILED
 
 
 def test_a_stranger_is_refused_and_the_exchange_goes_on() -> None:
-    one = exchange()
-    assert one.receive(offer(2), frames()).failure is not None
-    one.receive_answer(Exchanged(rank=2, round=5, failure=Failure("ProtocolError", "no")))
-    one.receive_answer(Exchanged(rank=1, round=4, failure=Failure("ProtocolError", "late")))
-    assert one.outcome is None
+    receiver = exchange()
+    assert receiver.receive(offer(2), frames()).failure is not None
+    receiver.receive_answer(Exchanged(rank=2, round=5, failure=Failure("ProtocolError", "no")))
+    receiver.receive_answer(Exchanged(rank=1, round=4, failure=Failure("ProtocolError", "late")))
+    assert receiver.outcome is None
 
 
 def test_the_peer_refuses_or_the_time_is_over() -> None:
-    one = exchange()
-    one.receive(offer(1), frames())
-    one.receive_answer(Exchanged(rank=1, round=5, failure=Failure("ProtocolError", "another schema")))
-    assert (one.outcome, one.reason) == (Outcome.FAILED, "worker 1 refused: another schema")
+    receiver = exchange()
+    receiver.receive(offer(1), frames())
+    receiver.receive_answer(Exchanged(rank=1, round=5, failure=Failure("ProtocolError", "another schema")))
+    assert (receiver.outcome, receiver.reason) == (Outcome.FAILED, "worker 1 refused: another schema")
     late = exchange()
     late.fail("too late")
     assert late.receive(offer(1), frames()).failure is not None

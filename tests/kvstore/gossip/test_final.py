@@ -37,7 +37,7 @@ def trained(workers: int, seed: int = 0, **settings: Any) -> GossipCluster:
 
 def gather(cluster: GossipCluster, trainers: list[Trainer], losses: dict[int, float] | None = None) -> list[NDArray]:
     """What `final_model` gives each, as one array."""
-    handles = [one.final_model((losses or {}).get(rank)) for rank, one in enumerate(trainers)]
+    handles = [trainer.final_model((losses or {}).get(rank)) for rank, trainer in enumerate(trainers)]
     cluster.run_until(lambda: all(handle.done() for handle in handles), 60.0, "the final model")
     return [np.concatenate(list(handle.wait(0).values())) for handle in handles]
 
@@ -90,13 +90,13 @@ def test_a_worker_that_dies_meanwhile(sums: bool) -> None:
     victim = cluster.trainers[1]  # two others are below it
     simulator = cluster.simulator
     simulator.lose(lambda sender, to, message: is_model(message, sums) and sender == victim.name)
-    handles = [one.final_model() for one in cluster.trainers]
+    handles = [trainer.final_model() for trainer in cluster.trainers]
     cluster.run_until(lambda: bool(simulator._losses == []), 30.0, "the loss")
     cluster.kill(victim)
-    rest = [handle for handle, one in zip(handles, cluster.trainers, strict=True) if one is not victim]
+    rest = [handle for handle, trainer in zip(handles, cluster.trainers, strict=True) if trainer is not victim]
     cluster.run_until(lambda: all(handle.done() for handle in rest), 60.0, "the final model")
     found = [np.concatenate(list(handle.wait(0).values())) for handle in rest]
-    assert all((one == found[0]).all() for one in found), "some got another model"
+    assert all((model == found[0]).all() for model in found), "some got another model"
 
 
 @pytest.mark.parametrize("kind", [Ready, Finish, Gather, Fetch, Model])
@@ -127,18 +127,18 @@ def test_a_final_model_is_forgotten_once_training_goes_on() -> None:
     """It takes as much memory as the model."""
     cluster = trained(3)
     gather(cluster, cluster.trainers)
-    held = [weakref.ref(one.machine.model.values["w"]) for one in cluster.trainers]
-    assert all(one() is not None for one in held)
+    held = [weakref.ref(trainer.machine.model.values["w"]) for trainer in cluster.trainers]
+    assert all(reference() is not None for reference in held)
     cluster.train(2)
     cluster.simulator.run(1.0)
     gc.collect()
-    assert [one() for one in held] == [None] * 3
+    assert [reference() for reference in held] == [None] * 3
 
 
 def test_who_was_taken_for_dead_gets_the_model_of_the_others() -> None:
     """It does not begin a round alone when it comes back: the others' model would be outdated by that."""
     cluster = trained(3)
-    handles = [one.final_model() for one in cluster.trainers]
+    handles = [trainer.final_model() for trainer in cluster.trainers]
     cluster.stop(cluster.trainers[2])
     cluster.run_until(lambda: handles[0].done() and handles[1].done(), 30.0, "the others' model")
     cluster.resume(cluster.trainers[2])
@@ -202,6 +202,6 @@ def test_it_comes_over_a_bad_network_and_training_goes_on(seed: int) -> None:
     cluster = GossipCluster(5, seed, faults)
     cluster.train(5)
     found = gather(cluster, cluster.trainers)
-    assert all((one == found[0]).all() for one in found)
+    assert all((model == found[0]).all() for model in found)
     cluster.train(10)
-    assert min(one.round for one in cluster.trainers) >= 10
+    assert min(trainer.round for trainer in cluster.trainers) >= 10

@@ -44,10 +44,10 @@ def test_positions_ascend_and_stay_inside_whatever_the_size() -> None:
 
 def test_arrays_rounds_and_seeds_have_masks_of_their_own() -> None:
     drawn = [masks(seed, round, [5000, 5000], 10) for seed in (1, 2) for round in (1, 2)]
-    assert len({one.tobytes() for both in drawn for one in both}) == 8
+    assert len({mask.tobytes() for both in drawn for mask in both}) == 8
 
 
 def test_small_arrays_and_c_of_one_are_whole() -> None:
     found = masks(1, 1, [255, 256, 0], 100, dense_below=256)
     assert np.array_equal(found[0], np.arange(255)) and 0 < len(found[1]) < 20 and len(found[2]) == 0
-    assert [one.tolist() for one in masks(1, 1, [3, 1], 1)] == [[0, 1, 2], [0]]
+    assert [mask.tolist() for mask in masks(1, 1, [3, 1], 1)] == [[0, 1, 2], [0]]

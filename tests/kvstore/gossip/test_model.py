@@ -23,10 +23,12 @@ def schema(dtype: str = "float32", size: int = 1000, **settings: Any) -> Schema:
     return Schema(entries(w=(dtype, (size,))), GossipSettings(**{"c": 3, "dense_below": 0, **settings}))
 
 
-def exchanged(dtype: str, one: NDArray, other: NDArray, **settings: Any) -> tuple[NDArray, NDArray, NDArray]:
+def exchanged(
+    dtype: str, first_value: NDArray, second_value: NDArray, **settings: Any
+) -> tuple[NDArray, NDArray, NDArray]:
     """Both models after a round, and what the first one sent."""
-    layout = schema(dtype, one.size, **settings)
-    models: list[dict[Key, NDArray]] = [{"w": one.copy()}, {"w": other.copy()}]
+    layout = schema(dtype, first_value.size, **settings)
+    models: list[dict[Key, NDArray]] = [{"w": first_value.copy()}, {"w": second_value.copy()}]
     first, second = (layout.select(7, model) for model in models)
     layout.average(7, models[0], first, second)
     layout.average(7, models[1], second, first)
@@ -35,12 +37,12 @@ def exchanged(dtype: str, one: NDArray, other: NDArray, **settings: Any) -> tupl
 
 def test_schema_orders_keys_and_leaves_out_what_is_no_float() -> None:
     shapes = {"b": ("float32", (2, 3)), "a": ("float64", (4,)), "n": ("int64", (5,)), "h": ("bfloat16", (1,))}
-    given: dict[Key, ModelEntry] = {
+    unordered: dict[Key, ModelEntry] = {
         **entries(**shapes),
         10: ModelEntry(10, (7,), "float16"),
         9: ModelEntry(9, (), "float32"),
     }
-    found = Schema(given, GossipSettings())
+    found = Schema(unordered, GossipSettings())
     assert found.keys == [9, 10, "a", "b", "h"]
     assert found.sizes == [1, 7, 4, 6, 1]
 
@@ -62,23 +64,23 @@ def test_hash_tells_apart_what_would_be_mixed_up() -> None:
 
 def test_selected_elements_become_the_mean_on_both_sides() -> None:
     random = np.random.default_rng(0)
-    one, other = random.normal(size=(2, 1000)).astype(np.float32)
-    a, b, sent = exchanged("float32", one, other)
-    changed = a != one
+    first, second = random.normal(size=(2, 1000)).astype(np.float32)
+    a, b, sent = exchanged("float32", first, second)
+    changed = a != first
     assert 250 < changed.sum() == sent.size < 420, "one in three"
     np.testing.assert_array_equal(a[changed], b[changed])
-    np.testing.assert_allclose(a[changed], ((one + other) / 2)[changed], rtol=1e-6, atol=1e-7)
-    np.testing.assert_array_equal(b[~changed], other[~changed])
+    np.testing.assert_allclose(a[changed], ((first + second) / 2)[changed], rtol=1e-6, atol=1e-7)
+    np.testing.assert_array_equal(b[~changed], second[~changed])
 
 
 @pytest.mark.parametrize("wire", ["float32", "float16", "bfloat16"])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_the_mean_of_two_models_is_kept_whatever_travels(dtype: str, wire: str) -> None:
     random = np.random.default_rng(1)
-    one, other = random.normal(size=(2, 1000)).astype(dtype)
-    a, b, _ = exchanged(dtype, one, other, c=1, value_dtype=wire)
+    first, second = random.normal(size=(2, 1000)).astype(dtype)
+    a, b, _ = exchanged(dtype, first, second, c=1, value_dtype=wire)
     assert np.abs(a - b).max() < {"float32": 1e-6, "float16": 4e-3, "bfloat16": 4e-2}[wire]
-    np.testing.assert_allclose(a + b, one + other, atol=1e-6)
+    np.testing.assert_allclose(a + b, first + second, atol=1e-6)
 
 
 def test_half_precision_models_are_averaged_in_float32() -> None:
@@ -88,15 +90,15 @@ def test_half_precision_models_are_averaged_in_float32() -> None:
 
 
 def test_an_exchange_is_undone_in_a_model_that_was_trained_on() -> None:
-    one, other = np.arange(1000, dtype=np.float32), np.zeros(1000, np.float32)
-    model: dict[Key, NDArray] = {"w": one.copy()}
+    first, second = np.arange(1000, dtype=np.float32), np.zeros(1000, np.float32)
+    model: dict[Key, NDArray] = {"w": first.copy()}
     layout = schema()
-    change, distance = layout.average(3, model, layout.select(3, model), layout.select(3, {"w": other}))
+    change, distance = layout.average(3, model, layout.select(3, model), layout.select(3, {"w": second}))
     assert distance is not None
     assert distance > 0
     model["w"] += 1
     undo(change, model)
-    np.testing.assert_array_equal(model["w"], one + 1)
+    np.testing.assert_array_equal(model["w"], first + 1)
 
 
 @pytest.mark.parametrize(("value", "wire"), [(np.nan, "float32"), (np.inf, "bfloat16"), (1e5, "float16")])
@@ -112,7 +114,7 @@ def test_models_travel_in_frames() -> None:
     layout = entries(
         a=("float32", (Limits.frame // 4 + 1,)), z=("float32", (0, 3)), h=("bfloat16", (2, 2)), s=("int64", ())
     )
-    values = {key: np.arange(int(np.prod(one.shape))).astype(DTYPES[one.dtype]) for key, one in layout.items()}
+    values = {key: np.arange(int(np.prod(entry.shape))).astype(DTYPES[entry.dtype]) for key, entry in layout.items()}
     message, frames = LocalModel(entries=layout).answer(values, round=1)
     assert message.entries == list(layout.values())
     assert [len(frame) for frame in frames] == [Limits.frame, 4 + 8 + 8]

@@ -11,16 +11,16 @@ MESSAGE = Loaded(sequence=1, rank=0)
 
 
 def test_a_connection_is_opened_once() -> None:
-    peers, one = Peers(), Peer(3, "tcp://a:1")
-    assert peers.send(one, MESSAGE) == [Connect("peer-0", "tcp://a:1"), Send("peer-0", MESSAGE)]
-    assert peers.send(one, MESSAGE, [b"x"]) == [Send("peer-0", MESSAGE, [b"x"])]
+    peers, peer = Peers(), Peer(3, "tcp://a:1")
+    assert peers.send(peer, MESSAGE) == [Connect("peer-0", "tcp://a:1"), Send("peer-0", MESSAGE)]
+    assert peers.send(peer, MESSAGE, [b"x"]) == [Send("peer-0", MESSAGE, [b"x"])]
 
 
 def test_beyond_a_number_the_longest_unused_is_given_up() -> None:
     peers = Peers()
     many = [Peer(rank, f"tcp://a:{rank}") for rank in range(MOST_CONNECTIONS)]
-    for one in [*many, many[0]]:
-        peers.send(one, MESSAGE)
+    for peer in [*many, many[0]]:
+        peers.send(peer, MESSAGE)
     new = Peer(9999, "tcp://new:1")
     assert peers.send(new, MESSAGE) == [Connect("peer-1", "tcp://new:1"), Send("peer-1", MESSAGE)]
     assert peers.send(many[0], MESSAGE) == [Send("peer-0", MESSAGE)]

@@ -83,18 +83,18 @@ class Worker:
                 self.do(self.rounds.receive_loaded(message, self.now))
 
 
-def deliver(one: Worker, other: Worker, kind: type[Message]) -> None:
+def deliver(sender: Worker, receiver: Worker, kind: type[Message]) -> None:
     """From one worker to another."""
-    for send in one.take(kind):
-        other.receive(send.message, send.frames)
+    for send in sender.take(kind):
+        receiver.receive(send.message, send.frames)
 
 
 def pair(round: int = 1, **settings: Any) -> tuple[Worker, Worker]:
     """Two workers that know that they meet in a round."""
-    one, other = Worker(0, **settings), Worker(1, **settings)
-    one.round(round, 1)
+    worker, other = Worker(0, **settings), Worker(1, **settings)
+    worker.round(round, 1)
     other.round(round, 0)
-    return one, other
+    return worker, other
 
 
 def result(handle: Handle) -> list[float]:
@@ -103,174 +103,174 @@ def result(handle: Handle) -> list[float]:
     return found
 
 
-def exchange(one: Worker, other: Worker, values: tuple[float, float]) -> tuple[Handle, Handle]:
+def exchange(worker: Worker, other: Worker, values: tuple[float, float]) -> tuple[Handle, Handle]:
     """A whole round."""
-    handles = one.begin(values[0]), other.begin(values[1])
+    handles = worker.begin(values[0]), other.begin(values[1])
     for kind in (Exchange, Exchanged):
-        deliver(one, other, kind)
-        deliver(other, one, kind)
+        deliver(worker, other, kind)
+        deliver(other, worker, kind)
     return handles
 
 
 def test_a_round_with_a_faster_peer() -> None:
-    one, other = pair()
-    waiting = one.begin(2.0)
-    deliver(one, other, Exchange)
+    worker, other = pair()
+    waiting = worker.begin(2.0)
+    deliver(worker, other, Exchange)
     assert other.box == [], "its user still trains"
-    one.now = other.now = 103.0
+    worker.now = other.now = 103.0
     handle = other.begin(4.0)
-    one.now = other.now = 103.5
-    deliver(other, one, Exchange)
-    deliver(one, other, Exchanged)
-    deliver(other, one, Exchanged)
+    worker.now = other.now = 103.5
+    deliver(other, worker, Exchange)
+    deliver(worker, other, Exchanged)
+    deliver(other, worker, Exchanged)
     assert result(handle) == result(waiting) == [3.0] * 4
-    first, second = one.told()[0], other.told()[0]
+    first, second = worker.told()[0], other.told()[0]
     assert (first.outcome, first.round, first.distance) == (Outcome.DONE, 1, 4.0)
     assert first.speeds == [], "it waited for the other's user, which tells nothing of the link"
     assert second.speeds == [Speed(0, 32.0)]
-    assert one.model.round == 1
+    assert worker.model.round == 1
 
 
 def test_an_idle_round_and_a_repeated_one() -> None:
-    one = Worker(0)
-    handle = one.begin(2.0)
+    worker = Worker(0)
+    handle = worker.begin(2.0)
     assert not handle.done()
-    one.round(7)
+    worker.round(7)
     assert result(handle) == [2.0] * 4
-    (end,) = one.told()
+    (end,) = worker.told()
     assert end.outcome is Outcome.IDLE
-    one.round(7)
-    assert one.told() == [end], "what it told was lost"
-    one.round(6)
-    assert one.box == []
+    worker.round(7)
+    assert worker.told() == [end], "what it told was lost"
+    worker.round(6)
+    assert worker.box == []
 
 
 def test_no_answer_leaves_the_model_as_it_was() -> None:
-    one, _ = pair()
-    handle = one.begin(2.0)
-    assert len(one.take(Exchange)) == 1
+    worker, _ = pair()
+    handle = worker.begin(2.0)
+    assert len(worker.take(Exchange)) == 1
     for now in (101.0, 102.0, 104.0, 106.0, 107.9):
-        one.tick(now)
-    assert len(one.take(Exchange)) == 2, "repeated after 2 s, then after 4"
+        worker.tick(now)
+    assert len(worker.take(Exchange)) == 2, "repeated after 2 s, then after 4"
     assert not handle.done()
-    one.tick(108.0)
+    worker.tick(108.0)
     assert result(handle) == [2.0] * 4
-    (end,) = one.told()
+    (end,) = worker.told()
     assert (end.outcome, end.speeds) == (Outcome.FAILED, [Speed(1, 0.0)])
     assert "worker 1 did not answer" in end.reason
 
 
 def test_a_busy_peer_does_not_count_as_unreachable() -> None:
-    one, _ = pair()
-    one.begin(2.0)
-    one.tick(102.0)
-    (load,) = one.take(Load)
+    worker, _ = pair()
+    worker.begin(2.0)
+    worker.tick(102.0)
+    (load,) = worker.take(Load)
     assert isinstance(load.message, Load)
-    one.receive(Loaded(sequence=load.message.sequence, rank=1))
-    one.tick(108.0)
-    assert one.told()[0].speeds == []
+    worker.receive(Loaded(sequence=load.message.sequence, rank=1))
+    worker.tick(108.0)
+    assert worker.told()[0].speeds == []
 
 
 def test_a_worker_that_comes_too_late_takes_part_in_the_next_round() -> None:
-    one, other = pair()
-    one.now = other.now = 109.0
-    handle = one.begin(2.0)
-    assert [(end.round, end.outcome) for end in one.told()] == [(1, Outcome.FAILED)]
+    worker, other = pair()
+    worker.now = other.now = 109.0
+    handle = worker.begin(2.0)
+    assert [(end.round, end.outcome) for end in worker.told()] == [(1, Outcome.FAILED)]
     assert not handle.done()
-    one.round(2, 1)
+    worker.round(2, 1)
     other.round(2, 0)
     other.begin(4.0)
     for kind in (Exchange, Exchanged):
-        deliver(one, other, kind)
-        deliver(other, one, kind)
+        deliver(worker, other, kind)
+        deliver(other, worker, kind)
     assert result(handle) == [3.0] * 4
 
 
 def test_too_late_for_the_last_round() -> None:
-    one, _ = pair(round=5, rounds=5)
-    one.now = 109.0
-    assert result(one.begin(2.0)) == [2.0] * 4
+    worker, _ = pair(round=5, rounds=5)
+    worker.now = 109.0
+    assert result(worker.begin(2.0)) == [2.0] * 4
 
 
 def test_what_the_peer_did_not_complete_is_taken_back_once() -> None:
-    one, other = pair()
-    first, _ = exchange(one, other, (2.0, 4.0))
+    worker, other = pair()
+    first, _ = exchange(worker, other, (2.0, 4.0))
     assert result(first) == [3.0] * 4
-    one.round(2, undo=True)
-    assert result(one.begin(3.5)) == [2.5] * 4, "trained on by 0.5, less the 1.0 that came from the peer"
-    one.round(3, undo=True)
-    assert result(one.begin(2.5)) == [2.5] * 4
-    assert one.rounds.counters["undone"] == 1
+    worker.round(2, undo=True)
+    assert result(worker.begin(3.5)) == [2.5] * 4, "trained on by 0.5, less the 1.0 that came from the peer"
+    worker.round(3, undo=True)
+    assert result(worker.begin(2.5)) == [2.5] * 4
+    assert worker.rounds.counters["undone"] == 1
 
 
 def test_a_lost_promise_is_given_again_after_the_end() -> None:
-    one, other = pair()
-    handle, late = one.begin(2.0), other.begin(4.0)
-    deliver(one, other, Exchange)
-    deliver(other, one, Exchange)
-    deliver(other, one, Exchanged)
-    one.take(Exchanged)  # lost
+    worker, other = pair()
+    handle, late = worker.begin(2.0), other.begin(4.0)
+    deliver(worker, other, Exchange)
+    deliver(other, worker, Exchange)
+    deliver(other, worker, Exchanged)
+    worker.take(Exchanged)  # lost
     assert handle.done()
     assert not late.done()
     other.tick(102.0)
-    deliver(other, one, Exchange)
-    deliver(one, other, Exchanged)
+    deliver(other, worker, Exchange)
+    deliver(worker, other, Exchanged)
     assert result(late) == [3.0] * 4
 
 
 def test_a_lost_peer_ends_the_exchange_at_once() -> None:
-    one, _ = pair()
-    handle = one.begin(2.0)
-    one.do(one.rounds.lost([5]))
+    worker, _ = pair()
+    handle = worker.begin(2.0)
+    worker.do(worker.rounds.lost([5]))
     assert not handle.done()
-    one.do(one.rounds.lost([1]))
+    worker.do(worker.rounds.lost([1]))
     assert result(handle) == [2.0] * 4
-    assert one.told()[0].reason == "the peer is lost"
+    assert worker.told()[0].reason == "the peer is lost"
 
 
 def test_a_damaged_model_is_not_sent_and_the_peer_hears_of_it() -> None:
-    one, other = pair()
+    worker, other = pair()
     waiting = other.begin(4.0)
-    bad = one.begin(float("nan"))
+    bad = worker.begin(float("nan"))
     with pytest.raises(NonFiniteError) as error:
         bad.wait(0)
     assert error.value.rank == 0
-    assert one.model.round == 1, "the round is over for it too; it may have been the job's last"
-    assert one.take(Exchange) == []
-    deliver(other, one, Exchange)
-    deliver(one, other, Exchanged)
+    assert worker.model.round == 1, "the round is over for it too; it may have been the job's last"
+    assert worker.take(Exchange) == []
+    deliver(other, worker, Exchange)
+    deliver(worker, other, Exchanged)
     assert result(waiting) == [4.0] * 4
     assert "NaN" in other.told()[0].reason
 
 
 def test_a_call_after_an_interrupted_one_does_not_take_over_its_exchange() -> None:
     """Else the peer averages, and this worker goes on with a model that is not mixed."""
-    one, other = pair()
-    one.begin(2.0)
+    worker, other = pair()
+    worker.begin(2.0)
     waiting = other.begin(4.0)
-    again = one.begin(6.0)
-    assert [end.outcome for end in one.told()] == [Outcome.FAILED]
+    again = worker.begin(6.0)
+    assert [end.outcome for end in worker.told()] == [Outcome.FAILED]
     for kind in (Exchange, Exchanged):
-        deliver(one, other, kind)
-        deliver(other, one, kind)
+        deliver(worker, other, kind)
+        deliver(other, worker, kind)
     assert result(waiting) == [4.0] * 4
     assert not again.done()
-    one.round(2)
+    worker.round(2)
     assert result(again) == [6.0] * 4
 
 
 def test_values_of_a_round_that_never_comes_do_not_stand_in_the_way() -> None:
-    one, other = pair()
+    worker, other = pair()
     other.begin(4.0)
     (send,) = other.take(Exchange)
-    one.receive(structs.replace(send.message, round=99), send.frames)
-    one.receive(send.message, send.frames)
-    one.begin(2.0)
-    assert len(one.take(Exchanged)) == 1, "the peer has its answer at once"
+    worker.receive(structs.replace(send.message, round=99), send.frames)
+    worker.receive(send.message, send.frames)
+    worker.begin(2.0)
+    assert len(worker.take(Exchanged)) == 1, "the peer has its answer at once"
 
 
 def test_values_of_other_rounds_are_refused_or_kept() -> None:
-    one, other = pair(round=5)
+    worker, other = pair(round=5)
     other.begin(4.0)
     (send,) = other.take(Exchange)
     assert isinstance(send.message, Exchange)
@@ -283,7 +283,7 @@ def test_values_of_other_rounds_are_refused_or_kept() -> None:
     (answer,) = ahead.take(Exchanged)
     assert isinstance(answer.message, Exchanged)
     assert answer.message.failure is not None
-    one.do(one.rounds.close("worker 0 has finished training"))
-    one.receive(send.message, send.frames)
-    deliver(one, other, Exchanged)
+    worker.do(worker.rounds.close("worker 0 has finished training"))
+    worker.receive(send.message, send.frames)
+    deliver(worker, other, Exchanged)
     assert "has finished training" in other.told()[0].reason

@@ -39,7 +39,7 @@ class Worker:
         """Float32 arrays, by key."""
         handle = Handle("init")
         arrays = {key: np.asarray(value, np.float32) for key, value in values.items()}
-        entries: dict[Key, ModelEntry] = {key: ModelEntry(key, one.shape, "float32") for key, one in arrays.items()}
+        entries: dict[Key, ModelEntry] = {key: ModelEntry(key, array.shape, "float32") for key, array in arrays.items()}
         init = Call(handle, math.inf, {key: array.reshape(-1) for key, array in arrays.items()}, entries)
         return handle, self.sources.init(init, 0.0)
 
@@ -86,23 +86,23 @@ def test_values_of_rank_0_are_handed_on_once_they_are_there() -> None:
 
 
 def test_what_is_lost_is_asked_for_again_more_and_more_rarely() -> None:
-    one = Worker(1, 0)
-    one.init(w=[0])
-    times = [now for now in range(40) if one.sources.tick(now)]
+    worker = Worker(1, 0)
+    worker.init(w=[0])
+    times = [now for now in range(40) if worker.sources.tick(now)]
     assert times == [2, 6, 14, 30]
 
 
 def test_another_source_takes_the_place_of_a_lost_one() -> None:
-    one = Worker(2, 1)
-    handle, _ = one.init(w=[7])
-    assert one.sources.lost([0]) == []
-    assert one.sources.lost([1]) == [Send(SCHEDULER, AskSource(rank=2, lost=1))]
-    (fetch,) = messages(one.sources.assign(one.task(0), 1.0))
+    worker = Worker(2, 1)
+    handle, _ = worker.init(w=[7])
+    assert worker.sources.lost([0]) == []
+    assert worker.sources.lost([1]) == [Send(SCHEDULER, AskSource(rank=2, lost=1))]
+    (fetch,) = messages(worker.sources.assign(worker.task(0), 1.0))
     assert fetch.message == Fetch(sequence=2, rank=2, keys=["w"])
     old = Model(sequence=1, rank=1, round=0, entries=[ModelEntry("w", (1,), "float32")])
-    one.sources.receive_model(old, [np.ones(1, np.float32).tobytes()])
+    worker.sources.receive_model(old, [np.ones(1, np.float32).tobytes()])
     assert not handle.done(), "an answer to the question before"
-    one.sources.assign(one.task(None), 2.0)
+    worker.sources.assign(worker.task(None), 2.0)
     assert handle.wait(0)["w"].tolist() == [7], "nobody else has a model: its own is the first"
 
 
@@ -129,13 +129,13 @@ def test_a_joiner_gets_the_whole_model_of_one_round_whatever_it_creates_first() 
 
 
 def test_another_shape_is_an_error_here_and_changes_nothing() -> None:
-    one = Worker(1, 0)
-    handle, _ = one.init(w=[0, 0])
+    worker = Worker(1, 0)
+    handle, _ = worker.init(w=[0, 0])
     model = Model(sequence=1, rank=0, round=0, entries=[ModelEntry("w", (3,), "float32")])
-    one.sources.receive_model(model, [np.ones(3, np.float32).tobytes()])
+    worker.sources.receive_model(model, [np.ones(3, np.float32).tobytes()])
     assert isinstance(error(handle), ArrayError)
     assert "float32 [2]" in str(error(handle))
-    assert one.model.values == {}
+    assert worker.model.values == {}
 
 
 def test_a_joiner_takes_no_damaged_model() -> None:

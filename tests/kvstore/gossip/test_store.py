@@ -119,9 +119,9 @@ def test_results_go_where_the_caller_says(make_job: Callable[..., Job]) -> None:
         assert [array.max() for array in started] == [0, 0]
         assert store.pushpull(names, model, out=model) is model
         assert [set(array.tolist()) for array in model] == [{0.5}, {0.5}]
-        kept = {"b": np.empty(4)}
-        assert store.final_model(kept)["b"] is kept["b"]
-        assert kept["b"].tolist() == [0.5] * 4
+        out = {"b": np.empty(4)}
+        assert store.final_model(out)["b"] is out["b"]
+        assert out["b"].tolist() == [0.5] * 4
 
     job.parallel(train)
 
@@ -139,8 +139,8 @@ def test_a_torch_model_is_mixed_in_place(make_job: Callable[..., Job]) -> None:
         store.pushpull(state, out=state)
         return model(torch.ones(2, 3)).detach(), store.final_model("0.weight"), model[0].weight.detach()
 
-    (one, final, weight), (other, *_) = job.parallel(train)
-    assert torch.equal(one, other)
+    (first, final, weight), (second, *_) = job.parallel(train)
+    assert torch.equal(first, second)
     assert torch.equal(final, weight)
 
 

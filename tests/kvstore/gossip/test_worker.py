@@ -15,8 +15,8 @@ from kvstore.network.messages import Pull, SetCompression
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 
 
-def barrier(one: Trainer) -> Handle:
-    return one.call("barrier", GossipWorker.barrier)
+def barrier(trainer: Trainer) -> Handle:
+    return trainer.call("barrier", GossipWorker.barrier)
 
 
 def test_a_call_that_takes_too_long_says_for_whom() -> None:
@@ -34,29 +34,29 @@ def test_a_call_that_the_coordinator_does_not_answer_says_so() -> None:
     cluster = GossipCluster(1, timeout=5.0)
     cluster.train(2)
     cluster.simulator.kill(SCHEDULER)
-    (one,) = cluster.trainers
-    one.stop_after = 3
-    cluster.run_until(lambda: bool(one.errors), 10.0, "the end of its call")
-    assert "the scheduler at memory://scheduler has been silent for " in str(one.errors[0])
+    (trainer,) = cluster.trainers
+    trainer.stop_after = 3
+    cluster.run_until(lambda: bool(trainer.errors), 10.0, "the end of its call")
+    assert "the scheduler at memory://scheduler has been silent for " in str(trainer.errors[0])
 
 
 def test_calls_after_the_end_fail_at_once() -> None:
     cluster = GossipCluster(1)
-    (one,) = cluster.trainers
-    member = one.machine.member
+    (trainer,) = cluster.trainers
+    member = trainer.machine.member
     member.state, member.error = MemberState.FAILED, MismatchError("other settings")
     with pytest.raises(MismatchError):
-        barrier(one).wait(0)
+        barrier(trainer).wait(0)
     member.state, member.error = MemberState.ACTIVE, None
-    handle = barrier(one)
-    one.machine.end(ClosedError("closed"))
+    handle = barrier(trainer)
+    trainer.machine.end(ClosedError("closed"))
     assert handle.done()
 
 
 def test_barrier_over_a_bad_connection() -> None:
     cluster = GossipCluster(3, seed=3)
     cluster.train(1)
-    handles = [barrier(one) for one in cluster.trainers[:2]]
+    handles = [barrier(trainer) for trainer in cluster.trainers[:2]]
     cluster.simulator.run(5.0)
     assert not any(handle.done() for handle in handles)
     cluster.simulator.lose(lambda sender, to, message: to == SCHEDULER)
@@ -69,7 +69,7 @@ def test_ready_is_repeated_until_the_first_round() -> None:
     cluster = GossipCluster(2, seed=1)
     cluster.simulator.lose(lambda sender, to, message: isinstance(message, Ready))
     cluster.train(3)
-    assert [one.errors for one in cluster.trainers] == [[], []]
+    assert [trainer.errors for trainer in cluster.trainers] == [[], []]
 
 
 def test_messages_of_other_jobs_parts_are_refused() -> None:
@@ -92,5 +92,5 @@ def test_a_model_with_whole_numbers_keeps_them() -> None:
 
     cluster = GossipCluster(2, make=make, step=step, settings={"c": 1})
     cluster.train(4)
-    assert [one.model["n"].tolist() for one in cluster.trainers] == [[0] * 3, [1] * 3]
-    assert [one.model["w"].tolist() for one in cluster.trainers] == [[0.5] * 8] * 2
+    assert [trainer.model["n"].tolist() for trainer in cluster.trainers] == [[0] * 3, [1] * 3]
+    assert [trainer.model["w"].tolist() for trainer in cluster.trainers] == [[0.5] * 8] * 2

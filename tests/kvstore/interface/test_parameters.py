@@ -20,19 +20,19 @@ class Params(msgspec.Struct, frozen=True):
 
 
 @pytest.mark.parametrize(
-    "given",
+    "settings",
     [
         {"steps": 3, "rate": 0.25, "centered": True, "limit": None},
         {"steps": "3", "rate": "0.25", "centered": "true", "limit": "null"},
         {"steps": np.int64(3), "rate": np.float32(0.25), "centered": np.bool_(True)},
     ],
 )
-def test_values_and_their_texts_are_the_same(given: dict[str, object]) -> None:
-    assert convert_parameters(Params, given, "p") == Params(steps=3, rate=0.25, centered=True)
+def test_values_and_their_texts_are_the_same(settings: dict[str, object]) -> None:
+    assert convert_parameters(Params, settings, "p") == Params(steps=3, rate=0.25, centered=True)
 
 
 @pytest.mark.parametrize(
-    ("given", "name"),
+    ("settings", "name"),
     [
         ({"steps": 1, "rate": "-1"}, "rate"),
         ({"steps": 1, "rate": float("nan")}, "rate"),
@@ -46,9 +46,9 @@ def test_values_and_their_texts_are_the_same(given: dict[str, object]) -> None:
         ({}, "steps"),
     ],
 )
-def test_refusals_name_the_parameter(given: dict[str, object], name: str) -> None:
+def test_refusals_name_the_parameter(settings: dict[str, object], name: str) -> None:
     with pytest.raises(ParameterError, match=name) as caught:
-        convert_parameters(Params, given, "p")
+        convert_parameters(Params, settings, "p")
     assert caught.value.parameter == name
 
 

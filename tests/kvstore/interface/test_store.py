@@ -23,7 +23,7 @@ def test_every_call_says_what_it_does_and_is_annotated(name: str) -> None:
     assert inspect.getdoc(call)
     signature = inspect.signature(function)
     assert signature.return_annotation is not inspect.Signature.empty
-    annotations = [one.annotation for one in signature.parameters.values() if one.name != "self"]
+    annotations = [parameter.annotation for parameter in signature.parameters.values() if parameter.name != "self"]
     assert inspect.Parameter.empty not in annotations
 
 

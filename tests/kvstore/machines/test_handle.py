@@ -40,14 +40,14 @@ def test_done_at_once_keeps_result_or_error() -> None:
 def test_callbacks_run_once_whether_they_come_before_or_after_the_end() -> None:
     told: list[tuple[str, object]] = []
     handle = Handle("pull of 'w'")
-    handle.add_done_callback(lambda one: told.append(("before", one.wait(0))))
+    handle.add_done_callback(lambda finished: told.append(("before", finished.wait(0))))
     assert told == []
     handle.resolve(7)
     assert told == [("before", 7)]
-    handle.add_done_callback(lambda one: told.append(("after", one.wait(0))))
+    handle.add_done_callback(lambda finished: told.append(("after", finished.wait(0))))
     assert told == [("before", 7), ("after", 7)]
     failed = Handle("push of 'w'")
-    failed.add_done_callback(lambda one: told.append(("failed", one.succeeded())))
+    failed.add_done_callback(lambda finished: told.append(("failed", finished.succeeded())))
     failed.fail(KeyNotInitializedError("no key 'w'", key="w"))
     assert told[2:] == [("failed", False)]
 
@@ -55,7 +55,7 @@ def test_callbacks_run_once_whether_they_come_before_or_after_the_end() -> None:
 def test_a_callback_that_fails_keeps_nobody_waiting(caplog: pytest.LogCaptureFixture) -> None:
     told: list[object] = []
     handle = Handle("pull of 'w'")
-    handle.add_done_callback(lambda one: told.remove(one))
+    handle.add_done_callback(lambda finished: told.remove(finished))
     handle.add_done_callback(told.append)
     handle.resolve(7)
     assert told == [handle]

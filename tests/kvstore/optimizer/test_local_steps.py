@@ -95,8 +95,10 @@ def test_raw_rounds_are_those_of_a_plain_loop(make_job: Any, settings: dict[str,
     def train(store: Any) -> Weights:
         return trained(store, 6, compression_params=None, **settings)
 
-    own = {"lr" if name == "learning_rate" else name: value for name, value in settings.items()}
-    for weights, expected in zip(make_job(3, 2, average=average).parallel(train), plain_loop(3, 6, **own), strict=True):
+    loop_settings = {"lr" if name == "learning_rate" else name: value for name, value in settings.items()}
+    for weights, expected in zip(
+        make_job(3, 2, average=average).parallel(train), plain_loop(3, 6, **loop_settings), strict=True
+    ):
         for key, array in expected.items():
             np.testing.assert_allclose(weights[key], array, rtol=1e-6, atol=1e-6)
 

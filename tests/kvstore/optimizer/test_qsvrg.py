@@ -45,12 +45,12 @@ def test_settings_on_a_store_of_one_worker(average: str, sampling: str, mean: bo
 
 
 @pytest.mark.parametrize(
-    ("name", "given"),
+    ("name", "wrong_value"),
     [("snapshot", "none"), ("sampling", "x"), ("average", "x"), ("samples", 0), ("epoch_len", 0), ("lr", float("nan"))],
 )
-def test_wrong_settings_are_named(name: str, given: Any) -> None:
+def test_wrong_settings_are_named(name: str, wrong_value: Any) -> None:
     with kvstore.create("device") as kv, pytest.raises(ParameterError) as error:
-        single(kv, **{name: given})
+        single(kv, **{name: wrong_value})
     assert error.value.parameter == name
 
 

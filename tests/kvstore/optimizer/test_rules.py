@@ -76,10 +76,10 @@ def test_r06_chunks_do_not_change_the_result(name: str, dtype: str) -> None:
     rule = create_optimizer(make_spec(name, **VARIED[name]))
     random = np.random.default_rng(6)
     start, grads = random.standard_normal(200).astype(dtype), random.standard_normal((4, 200)).astype(dtype)
-    whole = run(rule, start, grads)
-    assert whole.dtype == np.dtype(dtype)
+    unchunked = run(rule, start, grads)
+    assert unchunked.dtype == np.dtype(dtype)
     for chunk in (1, 7, 64, 199):
-        np.testing.assert_array_equal(run(rule, start, grads, chunk), whole)
+        np.testing.assert_array_equal(run(rule, start, grads, chunk), unchunked)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

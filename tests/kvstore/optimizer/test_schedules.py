@@ -39,7 +39,7 @@ def test_far_updates_cost_nothing_and_stay_finite() -> None:
 
 
 @pytest.mark.parametrize(
-    ("given", "parameter"),
+    ("settings", "parameter"),
     [
         ({"name": "factor"}, "step"),
         ({"name": "factor", "step": 0}, "step"),
@@ -52,16 +52,16 @@ def test_far_updates_cost_nothing_and_stay_finite() -> None:
         ({"name": "constant", "warmup_mode": "cubic"}, "warmup_mode"),
     ],
 )
-def test_wrong_numbers_are_named(given: dict[str, object], parameter: str) -> None:
+def test_wrong_numbers_are_named(settings: dict[str, object], parameter: str) -> None:
     with pytest.raises(ParameterError, match=parameter) as caught:
-        make_schedule(given)
+        make_schedule(settings)
     assert caught.value.parameter == parameter
 
 
-@pytest.mark.parametrize("given", [{"name": "cosin", "max_update": 5}, {"max_update": 5}])
-def test_unknown_names_list_the_known(given: dict[str, object]) -> None:
+@pytest.mark.parametrize("settings", [{"name": "cosin", "max_update": 5}, {"max_update": 5}])
+def test_unknown_names_list_the_known(settings: dict[str, object]) -> None:
     with pytest.raises(UnknownNameError, match="cosine"):
-        make_schedule(given)
+        make_schedule(settings)
 
 
 def test_a_schedule_crosses_the_wire_in_a_spec() -> None:

@@ -39,8 +39,8 @@ def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Any]]:
 
 def step(rule: Optimizer[Any], key: Key = "w", number: int = 1) -> float:
     """Return by how much a value of 0 moves under a gradient of 1."""
-    zero, one = np.zeros(1, "f4"), np.ones(1, "f4")
-    return float(rule.update(key, (1,), 0, zero, one, rule.create_state(1, zero.dtype), number)[0])
+    zero, gradient = np.zeros(1, "f4"), np.ones(1, "f4")
+    return float(rule.update(key, (1,), 0, zero, gradient, rule.create_state(1, zero.dtype), number)[0])
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)

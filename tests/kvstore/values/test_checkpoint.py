@@ -68,14 +68,14 @@ def small() -> Checkpoint:
     )
 
 
-def same(one: Any, other: Any) -> bool:
+def same(first: Any, second: Any) -> bool:
     """Tell whether two fields are equal to the last bit, types of keys included."""
-    if isinstance(one, np.ndarray):
-        return (one.dtype, one.shape, one.tobytes()) == (other.dtype, other.shape, other.tobytes())
-    if isinstance(one, dict):
-        types = [(type(key), key) for key in one] == [(type(key), key) for key in other]
-        return types and all(same(one[key], other[key]) for key in one)
-    return bool(one == other)
+    if isinstance(first, np.ndarray):
+        return (first.dtype, first.shape, first.tobytes()) == (second.dtype, second.shape, second.tobytes())
+    if isinstance(first, dict):
+        types = [(type(key), key) for key in first] == [(type(key), key) for key in second]
+        return types and all(same(first[key], second[key]) for key in first)
+    return bool(first == second)
 
 
 def assert_round_trip(path: Path, checkpoint: Checkpoint) -> Checkpoint:
@@ -254,11 +254,11 @@ def test_foreign_safetensors_and_missing_files_are_refused(tmp_path: Path) -> No
 
 def forge(path: Path, arrays: dict[str, Array], **manifest: Any) -> None:
     """Write a file with a right digest and any content."""
-    whole = {"tensors": [], "steps": [], "optimizer": None, "extra": {}} | manifest
+    complete = {"tensors": [], "steps": [], "optimizer": None, "extra": {}} | manifest
     metadata = {
         "format": module.FORMAT,
         "version": str(module.VERSION),
-        "manifest": msgspec.json.encode(whole).decode(),
+        "manifest": msgspec.json.encode(complete).decode(),
     }
     with path.open("wb") as file:
         module._write(file, {DIGEST: np.zeros(DIGEST_BYTES, np.uint8), **arrays}, metadata)

@@ -45,10 +45,10 @@ def test_parts_make_whole_keys(tmp_path: Path) -> None:
     found = latest_whole(tmp_path)
     assert found.round == 7
     assert resumed(resume_text(found)) == (found, {"step": 7})
-    whole = read_snapshot(found)
-    np.testing.assert_array_equal(whole.arrays["w"]["value"], np.full((3, 2), 7, np.float32))
-    np.testing.assert_array_equal(whole.arrays["w"]["state/momentum"], np.array([0, 0, 0, 1, 1, 1], np.float32))
-    assert (whole.steps, whole.optimizer) == ({"w": 7}, OPTIMIZER)
+    restored = read_snapshot(found)
+    np.testing.assert_array_equal(restored.arrays["w"]["value"], np.full((3, 2), 7, np.float32))
+    np.testing.assert_array_equal(restored.arrays["w"]["state/momentum"], np.array([0, 0, 0, 1, 1, 1], np.float32))
+    assert (restored.steps, restored.optimizer) == ({"w": 7}, OPTIMIZER)
 
 
 def test_a_master_and_a_state_that_one_chunk_lacks_are_what_they_stand_for(tmp_path: Path) -> None:

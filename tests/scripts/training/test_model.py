@@ -45,9 +45,9 @@ def test_large_scores_do_not_overflow() -> None:
 
 def test_shards_add_up_to_the_batch() -> None:
     weights, images, labels = _problem(0, samples=12)
-    whole = loss_and_gradients(weights, images, labels)[1]
+    of_batch = loss_and_gradients(weights, images, labels)[1]
     parts = [loss_and_gradients(weights, images[rank::3], labels[rank::3])[1] for rank in range(3)]
-    for key, gradient in whole.items():
+    for key, gradient in of_batch.items():
         np.testing.assert_allclose(sum(part[key] for part in parts), gradient, rtol=1e-12, atol=1e-12)
 
 

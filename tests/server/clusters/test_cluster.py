@@ -136,7 +136,7 @@ def run_updates(make_cluster: MakeCluster, seed: int, sync: bool, rule: str) -> 
     cluster = make_cluster(seed, workers, chance.randint(1, 3), ROUGH, sync=sync, timeout=200.0)
     cluster.set_optimizer(rule)
     for key, size in SIZES.items():
-        cluster.init(key, np.full(size, 100, np.float32), whole=rule == "counting")
+        cluster.init(key, np.full(size, 100, np.float32), on_one_server=rule == "counting")
     cluster.run_programs([pushes(worker, seed, 5) for worker in cluster.workers])
     cluster.wait([worker.barrier(1) for worker in cluster.workers])
     for key in SIZES:

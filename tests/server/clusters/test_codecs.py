@@ -51,7 +51,7 @@ class Model:
 def test_topsum_sends_a_key_of_several_chunks_whole(make_cluster: MakeCluster) -> None:
     """A key's norm is that of all its chunks: with one worker, what is pulled is the quantiser's value of the key."""
     cluster = make_cluster(workers=1, servers=2)
-    cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     sent = gradient(0, 1)
     cluster.wait([cluster.workers[0].push("w", sent, type="topsum")])
     (value,) = cluster.pull_all("w")
@@ -64,7 +64,7 @@ def test_topsum_sends_a_key_of_several_chunks_whole(make_cluster: MakeCluster) -
 @pytest.mark.parametrize("servers", [1, 3])
 def test_whole_keys_are_summed_at_their_home_and_pulled_by_chunks(make_cluster: MakeCluster, servers: int) -> None:
     cluster, model = make_cluster(workers=2, servers=servers), Model(2)
-    cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     for number in (1, 2, 3):
         expected = np.zeros(600, np.float32)
         for worker in cluster.workers[::-1]:
@@ -82,7 +82,7 @@ def test_a_whole_push_goes_with_pushes_of_chunks_and_the_order_of_arrival_plays_
     found = set()
     for order in ((0, 1, 2), (2, 1, 0), (1, 2, 0)):
         cluster = make_cluster(workers=3, servers=2)
-        cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+        cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
         codecs: list[dict[str, str]] = [LOW_RANK, {}, {"type": "2bit", "threshold": "0.5"}]
         for rank in order:
             cluster.wait([cluster.workers[rank].push("w", gradient(rank, 1), **codecs[rank])])
@@ -97,7 +97,7 @@ def test_a_whole_push_goes_with_pushes_of_chunks_and_the_order_of_arrival_plays_
 
 def test_a_change_of_codec_between_rounds_works_both_ways(make_cluster: MakeCluster) -> None:
     cluster, model = make_cluster(workers=2, servers=2), Model(2)
-    cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     for number, codec in enumerate([LOW_RANK, {"type": "2bit"}, INCREMENTS, LOW_RANK, {}, INCREMENTS], 1):
         cluster.wait([worker.push("w", gradient(worker.rank, number), **codec) for worker in cluster.workers])
         raw = {"type": "none"}
@@ -121,7 +121,7 @@ def test_a_spread_key_refuses_whole_pushes_by_name(make_cluster: MakeCluster) ->
 def test_an_optimizer_updates_what_whole_pushes_sum_to(make_cluster: MakeCluster) -> None:
     cluster, model = make_cluster(workers=2, servers=2), Model(2)
     cluster.set_optimizer("sgd", learning_rate=0.5)
-    cluster.init("w", np.ones(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.ones(SHAPE, np.float32), on_one_server=True)
     expected = np.ones(600, np.float32)
     for number in (1, 2):
         cluster.wait([worker.push("w", gradient(worker.rank, number), **LOW_RANK) for worker in cluster.workers])
@@ -132,7 +132,7 @@ def test_an_optimizer_updates_what_whole_pushes_sum_to(make_cluster: MakeCluster
 def test_asynchronous_whole_pushes_are_applied_one_by_one(make_cluster: MakeCluster) -> None:
     cluster, model = make_cluster(workers=2, servers=2, sync=False), Model(2)
     cluster.set_optimizer("sgd", learning_rate=1.0)
-    cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     expected = np.zeros(600, np.float32)
     for rank, number in ((0, 1), (0, 2), (1, 1), (0, 3)):
         cluster.wait([cluster.workers[rank].push("w", gradient(rank, number), **LOW_RANK)])
@@ -201,7 +201,7 @@ def life(worker: Any, codecs: list[dict[str, str]], found: list[tuple[int, Any, 
 def test_every_pull_sees_its_round_over_a_rough_network(make_cluster: MakeCluster, seed: int) -> None:
     workers, codecs = 1 + seed % 3, [LOW_RANK, {}, LOW_RANK, INCREMENTS, INCREMENTS, LOW_RANK]
     cluster = make_cluster(seed, workers, 1 + seed % 2, ROUGH, timeout=300.0)
-    cluster.init("w", np.zeros(SHAPE, np.float32), whole=True)
+    cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     found: list[list[tuple[int, Any, Array]]] = [[] for _ in range(workers)]
     cluster.run_programs([life(worker, codecs, found[worker.rank]) for worker in cluster.workers], limit=2000.0)
     model, increments = Model(workers), np.zeros(600, np.float32)

@@ -64,9 +64,9 @@ def test_a_fault_at_every_event_of_a_round(make_cluster: MakeCluster, fault: str
 @pytest.mark.parametrize("seed", range(40))
 def test_two_faults_at_once(make_cluster: MakeCluster, seed: int) -> None:
     chance = random.Random(seed)
-    (one, lacks), (other, lacks_too) = chance.sample(list(FAULTS.values()), 2)
+    (fault, lacks), (other, lacks_too) = chance.sample(list(FAULTS.values()), 2)
     first = chance.randrange(0, EVENTS, STEP)
-    suffer(make_cluster, [(first, one), (first + chance.randrange(0, EVENTS, STEP), other)], lacks + lacks_too)
+    suffer(make_cluster, [(first, fault), (first + chance.randrange(0, EVENTS, STEP), other)], lacks + lacks_too)
 
 
 def harm(cluster: Any, kind: str, worker: Any, chance: random.Random) -> None:

@@ -122,4 +122,4 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     cluster.run_programs(programs)
     cluster.simulator.run(5.0)
     assert latest_whole(tmp_path).round == 8
-    assert [one._writing is None or one._writing.done() for one in snapshots] == [True] * 3
+    assert [writer._writing is None or writer._writing.done() for writer in snapshots] == [True] * 3

@@ -44,9 +44,11 @@ def ran(monkeypatch: pytest.MonkeyPatch) -> Ran:
 def test_the_command_gets_the_settings_of_the_job(source: str, ran: Ran) -> None:
     outer = {"DMLC_WORKER_ID": "7", "KVSTORE_JOB": "outer", "KVSTORE_SECRET": "of this machine", "HERE": "kept"}
     outer |= {"KVSTORE_TOKEN": TOKEN} if source == "variable" else {}
-    given = TOKEN if source == "argument" else "-"
+    argument = TOKEN if source == "argument" else "-"
     dashes = [] if source == "variable" else ["--"]
-    result = CliRunner().invoke(cli, ["join", given, *dashes, "true", "--lr", "1", "--"], env=outer, input=f"{TOKEN}\n")
+    result = CliRunner().invoke(
+        cli, ["join", argument, *dashes, "true", "--lr", "1", "--"], env=outer, input=f"{TOKEN}\n"
+    )
     assert result.exit_code == 0, result.output
     ((command, environment, port),) = ran
     assert (port, command) == (9092, ("true", "--lr", "1", "--"))

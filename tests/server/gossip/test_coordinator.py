@@ -140,7 +140,7 @@ def test_newcomer_with_other_settings_is_refused_alone() -> None:
     assert "t_thres=7 instead of 20" in failure(job, "n2")[1]
     job.end(0, 1)
     job.end(1, 1)
-    assert [one.round for one in job.rounds(0)] == [1, 2]
+    assert [message.round for message in job.rounds(0)] == [1, 2]
 
 
 def test_worker_that_ends_before_the_start_is_waited_for_by_nobody() -> None:
@@ -186,11 +186,11 @@ def test_exchange_of_one_side_only_is_taken_back() -> None:
     job.begin()
     job.end(0, 1)
     job.end(1, 1, Outcome.FAILED, reason="no answer")
-    assert [one.undo for one in job.rounds(0)] == [False, True]
-    assert [one.undo for one in job.rounds(1)] == [False, False]
+    assert [message.undo for message in job.rounds(0)] == [False, True]
+    assert [message.undo for message in job.rounds(1)] == [False, False]
     job.end(0, 2)
     job.end(1, 2)
-    assert [one.undo for one in job.rounds(0) + job.rounds(1)] == [False, False]
+    assert [message.undo for message in job.rounds(0) + job.rounds(1)] == [False, False]
     job.send("tool", AskStatus(sequence=1))
     (status,) = job.take("tool", Status)
     assert status.gossip is not None
@@ -211,7 +211,7 @@ def test_silent_worker_misses_rounds_until_it_tells() -> None:
     job.tick(2.4)
     assert job.rounds(0) == []
     job.tick(0.2)
-    assert [one.round for one in job.rounds(0)] == [5]
+    assert [message.round for message in job.rounds(0)] == [5]
     job.rounds(2)
     job.send("n2", Beat())
     (again,) = job.rounds(2)
@@ -219,7 +219,7 @@ def test_silent_worker_misses_rounds_until_it_tells() -> None:
     job.end(2, 4, Outcome.FAILED)
     job.end(0, 5)
     job.end(1, 5)
-    assert [one.round for one in job.rounds(2)] == [6]
+    assert [message.round for message in job.rounds(2)] == [6]
 
 
 def test_round_is_told_again_to_who_does_not_answer() -> None:

@@ -20,7 +20,7 @@ def random_graph(rng: np.random.Generator, count: int) -> NDArray[np.bool_]:
 def check_matching(graph: NDArray[np.bool_], edges: NDArray[np.intp]) -> None:
     """It is one, and none has more edges."""
     assert len(set(edges.ravel().tolist())) == edges.size, "a vertex is in two edges"
-    assert all(graph[one, other] for one, other in edges)
+    assert all(graph[rank, other] for rank, other in edges)
     assert len(edges) == len(networkx.max_weight_matching(networkx.from_numpy_array(graph), maxcardinality=True))
 
 

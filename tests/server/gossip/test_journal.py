@@ -26,7 +26,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     JournalFile(path, lambda: JOURNAL, lambda: None).update()
     JournalFile(path, lambda: JOURNAL, lambda: None).update()
     assert read_journal(path) == read_journal(path, "j") == JOURNAL
-    assert [one.name for one in tmp_path.iterdir()] == ["journal"], "no draft is left"
+    assert [path.name for path in tmp_path.iterdir()] == ["journal"], "no draft is left"
 
 
 def test_journal_of_another_job_is_refused(tmp_path: Path) -> None:

@@ -51,8 +51,8 @@ def mixing(pairing: Pairing, members: Sequence[int]) -> Matrix:
     place = {rank: i for i, rank in enumerate(members)}
     found = np.eye(len(members))
     for a, b in pairing.pairs:
-        one, other = place[a], place[b]
-        found[one, one] = found[other, other] = found[one, other] = found[other, one] = 0.5
+        first, second = place[a], place[b]
+        found[first, first] = found[second, second] = found[first, second] = found[second, first] = 0.5
     return found
 
 
@@ -141,8 +141,8 @@ def test_no_more_idle_than_must_and_nobody_twice_running_if_another_can(seed: in
     matcher, idle = new_matcher(count, t_thres=8, seed=seed), set[int]()
     for round in range(1, 41):
         graph = networkx.from_numpy_array(speeds > 0)
-        for one, other in graph.edges:
-            graph[one][other]["weight"] = (one in idle) + (other in idle)
+        for worker, other in graph.edges:
+            graph[worker][other]["weight"] = (worker in idle) + (other in idle)
         best = networkx.max_weight_matching(graph, maxcardinality=True)
         pairing = matcher.pair(round, range(count), speeds, 3)
         assert len(pairing.pairs) == len(best)
@@ -153,7 +153,7 @@ def test_no_more_idle_than_must_and_nobody_twice_running_if_another_can(seed: in
 def test_a_slow_worker_idles_every_other_round_where_one_must() -> None:
     speeds, matcher = clusters([32, 1]), new_matcher(33)
     slow = [32 in matcher.pair(round, range(33), speeds, 3).idle for round in range(1, 101)]
-    assert sum(slow) >= 45 and not any(one and other for one, other in pairwise(slow))
+    assert sum(slow) >= 45 and not any(earlier and later for earlier, later in pairwise(slow))
 
 
 def test_two_that_cannot_reach_each_other_part_a_pair() -> None:

@@ -16,10 +16,10 @@ FAST = {(0, 1), (1, 2), (2, 3), (3, 0)}
 def ends(round: int, factor: float = 1) -> list[RoundEnd]:
     """Workers in a ring of fast links; across it they are slow."""
     found = []
-    for one in MEMBERS:
-        others = [other for other in MEMBERS if other != one]
-        speeds = [Speed(other, factor * (9e6 if {(one, other), (other, one)} & FAST else 1e6)) for other in others]
-        found.append(RoundEnd(rank=one, round=round, outcome=Outcome.DONE, speeds=speeds))
+    for rank in MEMBERS:
+        others = [other for other in MEMBERS if other != rank]
+        speeds = [Speed(other, factor * (9e6 if {(rank, other), (other, rank)} & FAST else 1e6)) for other in others]
+        found.append(RoundEnd(rank=rank, round=round, outcome=Outcome.DONE, speeds=speeds))
     return found
 
 
@@ -69,8 +69,10 @@ def test_a_job_soon_leaves_slow_links_alone() -> None:
             plan = pairings.plan(round, members)
             met = [*plan.pairs, *(pair[::-1] for pair in plan.pairs), *plan.probes.items()]
             found = [
-                RoundEnd(rank=one, round=round, outcome=Outcome.DONE, speeds=[Speed(other, float(speeds[one, other]))])
-                for one, other in met
+                RoundEnd(
+                    rank=rank, round=round, outcome=Outcome.DONE, speeds=[Speed(other, float(speeds[rank, other]))]
+                )
+                for rank, other in met
             ]
             pairings.report(found, round)
             slow.append(min(speeds[pair] for pair in plan.pairs) < 1e6)

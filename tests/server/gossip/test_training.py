@@ -19,7 +19,7 @@ def test_job_ends_after_its_rounds() -> None:
     for round in (1, 2):
         job.end(0, round)
         job.end(1, round)
-    assert [one.round for one in job.rounds(0)] == [1, 2]
+    assert [message.round for message in job.rounds(0)] == [1, 2]
     job.tick(1.0)
     assert job.rounds(0) == []
 
@@ -100,21 +100,21 @@ def test_worker_that_entered_again_tells_first_how_its_last_round_went() -> None
     job = Driver(3)
     job.begin()
     paired = job.coordinator.training.plan.pairs[0] if job.coordinator.training else (0, 1)
-    one, other = paired
-    job.enter(one, job="job", round=1)
-    job.ready(one)
-    for rank in {0, 1, 2} - {one}:
+    worker, other = paired
+    job.enter(worker, job="job", round=1)
+    job.ready(worker)
+    for rank in {0, 1, 2} - {worker}:
         job.end(rank, 1)
     assert [message.undo for message in job.rounds(other)] == [False, True], "it did not say that it completed it"
-    job.rounds(one)
+    job.rounds(worker)
     job.now += 2.5
-    job.send(f"n{one}", Beat())
-    (again,) = job.rounds(one)
+    job.send(f"n{worker}", Beat())
+    (again,) = job.rounds(worker)
     assert (again.round, again.peer) == (1, None)
-    job.end(one, 1)
-    for rank in {0, 1, 2} - {one}:
+    job.end(worker, 1)
+    for rank in {0, 1, 2} - {worker}:
         job.end(rank, 2)
-    assert [message.undo for message in job.rounds(one)] == [True], "so both take it back"
+    assert [message.undo for message in job.rounds(worker)] == [True], "so both take it back"
 
 
 def test_status_tells_of_the_last_round() -> None:

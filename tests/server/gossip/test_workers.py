@@ -65,10 +65,10 @@ def test_model_that_is_lost_is_named() -> None:
 
 
 def test_difference_names_settings_and_values() -> None:
-    own, other = (encode(GossipSettings(c=c, seed=seed)).decode() for c, seed in ((10, 3), (20, 4)))
-    assert settings_error("worker 1", own, own) is None
+    settings, other = (encode(GossipSettings(c=c, seed=seed)).decode() for c, seed in ((10, 3), (20, 4)))
+    assert settings_error("worker 1", settings, settings) is None
     text = "worker 1 was started with other gossip settings than worker 0: c=20 instead of 10, seed=4 instead of 3"
-    assert text in str(settings_error("worker 1", other, own))
+    assert text in str(settings_error("worker 1", other, settings))
 
 
 def test_settings_of_another_release_are_refused() -> None:

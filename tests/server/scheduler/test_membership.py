@@ -119,10 +119,10 @@ def test_wanted_ranks_are_honoured_whatever_the_order() -> None:
 def test_joiners_are_told_on_change_and_in_every_heartbeat() -> None:
     driver = Driver()
     driver.receive("w0", WORKER, 0.0)
-    one = Waiting(text="0 of 1 servers and 1 of 2 workers registered; missing: server 0; worker 1")
+    first_waiting = Waiting(text="0 of 1 servers and 1 of 2 workers registered; missing: server 0; worker 1")
     two = Waiting(text="1 of 2 workers registered; missing: worker 1")
     table: list[tuple[float, Message | None, list[tuple[str, Message]]]] = [
-        (0.25, None, [("w0", one)]),
+        (0.25, None, [("w0", first_waiting)]),
         (0.5, None, []),
         (1.0, SERVER, []),
         (1.25, None, [("w0", two), ("s0", two)]),
@@ -338,7 +338,7 @@ def test_status_before_and_after_the_start() -> None:
     driver.receive("launcher", Exited(role=Role.WORKER, rank=0, code=1), 6.0)
     ((_, status),) = driver.receive("anybody", AskStatus(sequence=6), 7.0)
     assert isinstance(status, Status)
-    assert [(one.role.value, one.rank, one.state, one.endpoint) for one in status.processes] == [
+    assert [(process.role.value, process.rank, process.state, process.endpoint) for process in status.processes] == [
         ("worker", 1, "left", ""), ("worker", 0, "lost", ""), ("server", 0, "active", SERVERS[0]),
     ]  # fmt: skip
 

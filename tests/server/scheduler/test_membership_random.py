@@ -110,16 +110,20 @@ class Cluster:
         self.simulator.call(name, lambda participant: participant.member.leave(self.simulator.now))
 
     def workers(self) -> dict[str, Participant]:
-        return {name: one for name, one in self.participants.items() if one.member.role is Role.WORKER}
+        return {
+            name: participant
+            for name, participant in self.participants.items()
+            if participant.member.role is Role.WORKER
+        }
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_random_life(seed: int) -> None:
     cluster = Cluster(seed, ROUGH)
     cluster.wait_until_started()
-    ranks = {(one.member.role, one.member.rank) for one in cluster.participants.values()}
+    ranks = {(participant.member.role, participant.member.rank) for participant in cluster.participants.values()}
     assert ranks == set(EVERYBODY)
-    assert len({tuple(one.member.servers) for one in cluster.participants.values()}) == 1
+    assert len({tuple(participant.member.servers) for participant in cluster.participants.values()}) == 1
     simulator, workers = cluster.simulator, cluster.workers()
 
     for name, worker in workers.items():
@@ -137,15 +141,23 @@ def test_random_life(seed: int) -> None:
     _remove(cluster, victim, way)
     limit = CONFIG.dead_after + 2 * CONFIG.heartbeat + 4.0  # and what the rough network adds
     expected = {(cluster.participants[victim].member.role, cluster.participants[victim].member.rank)}
-    survivors = [one for name, one in cluster.participants.items() if name != victim]
-    simulator.run_until(lambda: all(set(one.member.gone) == expected for one in survivors), limit, f"news of {way}")
+    survivors = [participant for name, participant in cluster.participants.items() if name != victim]
+    simulator.run_until(
+        lambda: all(set(participant.member.gone) == expected for participant in survivors), limit, f"news of {way}"
+    )
     if victim in workers:
         outcome = "PeerLeftError" if way == "leave" else "PeerLostError"
-        simulator.run_until(lambda: all(one.outcomes.get(1) == outcome for one in callers.values()), 30.0, outcome)
+        simulator.run_until(
+            lambda: all(participant.outcomes.get(1) == outcome for participant in callers.values()), 30.0, outcome
+        )
     else:
-        assert not any(1 in one.outcomes and one.outcomes[1] != "done" for one in callers.values())
+        assert not any(
+            1 in participant.outcomes and participant.outcomes[1] != "done" for participant in callers.values()
+        )
     simulator.run(20.0)
-    assert all(one.member.state is MemberState.ACTIVE for one in survivors), "a survivor was declared dead"
+    assert all(participant.member.state is MemberState.ACTIVE for participant in survivors), (
+        "a survivor was declared dead"
+    )
     for name in cluster.participants:
         if name != victim:
             cluster.leave(name)
@@ -189,7 +201,7 @@ def test_surplus_process_is_refused(seed: int) -> None:
     cluster.simulator.run(10.0)
     assert isinstance(surplus.error, JoinError)
     assert "too late" in surplus.error.text
-    others = [one.member for name, one in cluster.participants.items() if name != "worker-x"]
+    others = [participant.member for name, participant in cluster.participants.items() if name != "worker-x"]
     assert all(member.state is MemberState.ACTIVE for member in others)
 
 

@@ -111,7 +111,9 @@ def start_scheduler(programs: list[subprocess.Popen[str]], workers: int) -> tupl
 def run_until(participants: list[Participant], predicate: Callable[[], bool]) -> None:
     end = time.monotonic() + DEADLINE
     while not predicate():
-        assert time.monotonic() < end, [one.member.waiting_text or one.member.state for one in participants]
+        assert time.monotonic() < end, [
+            participant.member.waiting_text or participant.member.state for participant in participants
+        ]
         for participant in participants:
             participant.loop.step(0.02)
 
@@ -130,7 +132,7 @@ def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participan
     run_until(participants, lambda: bool(participants[0].answers))
     (status,) = participants[0].answers
     assert isinstance(status, Status)
-    assert sorted((one.role.value, one.state, one.pid) for one in status.processes) == [
+    assert sorted((process.role.value, process.state, process.pid) for process in status.processes) == [
         (role, "active", os.getpid()) for role in ("server", "worker")
     ]
     for participant in participants:
@@ -218,16 +220,16 @@ def main(kind: str, port: int, workers: int) -> int:
     """`scheduler`: tells its endpoint. `worker`, `busy`: tell their rank, and at the end what became of them."""
     if kind == "scheduler":
         return run_scheduler(config(port, num_workers=workers, role=Role.SCHEDULER), ready=say)
-    one = Participant(config(port, num_workers=workers), Role.WORKER)
-    run_until([one], lambda: one.member.rank is not None)
-    say(str(one.member.rank))
+    worker = Participant(config(port, num_workers=workers), Role.WORKER)
+    run_until([worker], lambda: worker.member.rank is not None)
+    say(str(worker.member.rank))
     if kind == "busy":
         ctypes.PyDLL(None).usleep(4_000_000)  # PyDLL: keeps the lock during the call
         began = time.monotonic()
-        run_until([one], lambda: time.monotonic() - began > 0.5)
-        say(one.member.state)
-    run_until([one], lambda: one.finished)
-    say(str(one.member.error))
+        run_until([worker], lambda: time.monotonic() - began > 0.5)
+        say(worker.member.state)
+    run_until([worker], lambda: worker.finished)
+    say(str(worker.member.error))
     return 0
 
 

@@ -146,10 +146,11 @@ def test_a_late_init_of_a_key_that_was_overwritten() -> None:
 
 
 @pytest.mark.parametrize(
-    ("chunk", "servers", "whole", "expected"), [(0, 1, False, 4), (1, 3, False, 1), (0, 3, False, 2), (3, 3, True, 4)]
+    ("chunk", "servers", "on_one_server", "expected"),
+    [(0, 1, False, 4), (1, 3, False, 1), (0, 3, False, 2), (3, 3, True, 4)],
 )
-def test_a_key_knows_how_many_chunks_lie_here(chunk: int, servers: int, whole: bool, expected: int) -> None:
-    key = new_key(entry(chunk=chunk, shape=(200,), on_one_server=whole), 64, servers)
+def test_a_key_knows_how_many_chunks_lie_here(chunk: int, servers: int, on_one_server: bool, expected: int) -> None:
+    key = new_key(entry(chunk=chunk, shape=(200,), on_one_server=on_one_server), 64, servers)
     assert (key.elements, key.dtype.name, key.expected) == (200, "float32", expected)
 
 

@@ -169,9 +169,9 @@ def test_integers_hold_sums_beside_an_optimizer_but_not_asynchronously(dtype: st
     ("pushed", "text"),
     [(6.5, "ZeroDivisionError: unlucky"), (7.0, "must return a new array of shape"), (7.5, "readers may still hold")],
 )
-@pytest.mark.parametrize("whole", [True, False])
-def test_failing_optimizer_leaves_the_value_and_is_told(pushed: float, text: str, whole: bool) -> None:
-    harness = Harness(2, 1, on_one_server=whole)
+@pytest.mark.parametrize("on_one_server", [True, False])
+def test_failing_optimizer_leaves_the_value_and_is_told(pushed: float, text: str, on_one_server: bool) -> None:
+    harness = Harness(2, 1, on_one_server=on_one_server)
     harness.record()
     for chunk in (0, 1):
         harness.both(1, 1.0, chunk)
@@ -349,12 +349,12 @@ def test_refused_push_is_not_counted() -> None:
 # --- workers that are out ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("whole", [True, False])
+@pytest.mark.parametrize("on_one_server", [True, False])
 @pytest.mark.parametrize("average", [True, False])
-def test_rounds_are_completed_without_a_lost_worker(whole: bool, average: bool) -> None:
+def test_rounds_are_completed_without_a_lost_worker(on_one_server: bool, average: bool) -> None:
     """What it pushed before it died was applied in some chunks, and the round of the others never ended."""
-    harness = Harness(2, 1, on_one_server=whole, average=average)
-    if whole:
+    harness = Harness(2, 1, on_one_server=on_one_server, average=average)
+    if on_one_server:
         harness.record()
     harness.push(0, 1, 4.0)
     harness.push(1, 1, 2.0)

@@ -51,7 +51,7 @@ def test_speed_to_the_peer_is_in_megabytes(capsys: pytest.CaptureFixture[str]) -
 @pytest.mark.parametrize("workers", [32, 33, 200])
 def test_eighty_columns_are_enough(workers: int, capsys: pytest.CaptureFixture[str]) -> None:
     ranks = list(range(workers))
-    speeds = [[0.0 if one == other else 123.456e6 for other in ranks] for one in ranks] if workers < 129 else []
+    speeds = [[0.0 if rank == other else 123.456e6 for other in ranks] for rank in ranks] if workers < 129 else []
     pairs = [(rank, rank + 1) for rank in range(0, workers - 1, 2)]
     rows, out = shown(capsys, job(workers, GossipStatus(123456, pairs, ranks, speeds, 1e6, 1e-9, 12345, 12, False)))
     assert len(rows) == workers

@@ -125,17 +125,17 @@ def test_findings(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_every_codec_and_parameter_is_listed(capsys: pytest.CaptureFixture[str]) -> None:
     print_codecs(describe())
-    codecs, own, shared = (
+    codecs, per_codec, shared = (
         cells(part)[2:] for part in capsys.readouterr().out.partition("\n\n")[2].strip().split("\n\n")
     )
     assert [row[0] for row in codecs] == known_names()
     assert next(row[2] for row in codecs if row[0] == "topk").endswith("(biased, contraction, keeps a residual)")
-    assert ["2bit", "threshold", "auto", "a finite number > 0 or auto"] in own
+    assert ["2bit", "threshold", "auto", "a finite number > 0 or auto"] in per_codec
     assert ["warmup_rounds", "0", "an integer >= 0"] in shared
     assert ["momentum", "0.0", "a finite number >= 0 and < 1"] in shared
-    assert ["momentum", "0.9", "a finite number >= 0 and < 1"] in own  # dgc's
+    assert ["momentum", "0.9", "a finite number >= 0 and < 1"] in per_codec  # dgc's
     parameters = sum(len(codec.parameters) for codec in describe())
-    assert len(own) - 1 + len(shared) * len(known_names()) == parameters
+    assert len(per_codec) - 1 + len(shared) * len(known_names()) == parameters
 
 
 def test_names_stay_whole_where_the_output_is_narrow_or_no_terminal(

@@ -24,8 +24,10 @@ def test_infinity_on_one_rank_lets_a_grad_scaler_skip_the_step_on_all(
     def train(store: Any) -> Any:
         net = regression.model()
         scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, growth_interval=5)
-        given = None if compression is None else scaler
-        optimizer = DistributedOptimizer(sgd(net.parameters()), net.named_parameters(), store, compression, 1, given)
+        used_scaler = None if compression is None else scaler
+        optimizer = DistributedOptimizer(
+            sgd(net.parameters()), net.named_parameters(), store, compression, 1, used_scaler
+        )
         scales = []
         for batch in range(10):
             optimizer.zero_grad()

@@ -31,9 +31,9 @@ def stepped(rule: Any, *sizes: int, **params: Any) -> Any:
 def flat(value: Any) -> Any:
     """Lists for tuples and tensors, so that states can be compared."""
     if isinstance(value, dict):
-        return {name: flat(one) for name, one in value.items()}
+        return {name: flat(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [flat(one) for one in value]
+        return [flat(item) for item in value]
     return value.tolist() if hasattr(value, "tolist") else value
 
 
@@ -186,5 +186,5 @@ def test_broadcast_gives_all_ranks_the_values_of_the_first(make_job: Any) -> Non
 
     first, second = make_job(2, 2).parallel(share)
     assert first[1].num_batches_tracked == second[1].num_batches_tracked == 5
-    for one, other in zip(first.parameters(), second.parameters(), strict=True):
-        assert torch.equal(one, other)
+    for parameter, other in zip(first.parameters(), second.parameters(), strict=True):
+        assert torch.equal(parameter, other)

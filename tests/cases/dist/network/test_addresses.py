@@ -56,9 +56,9 @@ def listening(processes: list[psutil.Process]) -> set[tuple[str, int]]:
     """TCP sockets that these processes listen on, as the system tells."""
     found = set()
     for process in processes:
-        for one in process.net_connections("tcp"):
-            if one.status == psutil.CONN_LISTEN:
-                found.add((one.laddr.ip, one.laddr.port))
+        for connection in process.net_connections("tcp"):
+            if connection.status == psutil.CONN_LISTEN:
+                found.add((connection.laddr.ip, connection.laddr.port))
     return found
 
 
@@ -188,8 +188,10 @@ def test_r44_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> No
         for job in (fixed, free):
             job.wait_for("holding0")
         assert listening(fixed.processes("scheduler")) == {("127.0.0.1", root)}
-        own = listening(fixed.processes("server"))
-        assert len(own) == 2 and all(host == "127.0.0.1" and port in ports for host, port in own), own
+        server_addresses = listening(fixed.processes("server"))
+        assert len(server_addresses) == 2 and all(
+            host == "127.0.0.1" and port in ports for host, port in server_addresses
+        ), server_addresses
         assert listening(fixed.processes("worker")) == set()
         for job in (fixed, free):
             job.tell("end")

@@ -35,9 +35,9 @@ def closed_port() -> Iterator[Callable[[str], int]]:
 
         def take(host: str) -> int:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            one = taken.enter_context(socket.socket(family))
-            one.bind((host, 0))
-            port: int = one.getsockname()[1]
+            listener = taken.enter_context(socket.socket(family))
+            listener.bind((host, 0))
+            port: int = listener.getsockname()[1]
             return port
 
         yield take

@@ -31,7 +31,7 @@ def rounds(size: int) -> list[int]:
     if kv.rank == 0:
         tell("trained")
     wait_for("looked")
-    threads = {one.name: os.sched_getscheduler(one.native_id or 0) for one in threading.enumerate()}
+    threads = {thread.name: os.sched_getscheduler(thread.native_id or 0) for thread in threading.enumerate()}
     kv.close()
     return [threads["kvstore-worker"], threads["MainThread"]]
 

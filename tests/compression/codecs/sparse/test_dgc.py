@@ -29,9 +29,9 @@ def test_it_is_the_papers_rule(rng: np.random.Generator) -> None:
         assert np.flatnonzero(sent).tolist() == chosen.tolist()
         assert sent[chosen].tobytes() == v[chosen].tobytes()
         u[chosen] = v[chosen] = 0
-        kept = encoder.state()
-        assert kept["momentum"].tobytes() == u.tobytes()
-        assert kept["residual"].tobytes() == v.tobytes()
+        state = encoder.state()
+        assert state["momentum"].tobytes() == u.tobytes()
+        assert state["residual"].tobytes() == v.tobytes()
 
 
 def test_warm_up_sends_a_quarter_less_each_stage() -> None:

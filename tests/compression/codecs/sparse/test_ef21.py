@@ -48,11 +48,11 @@ def test_a_chunk_is_always_raw_or_never(rng: np.random.Generator) -> None:
     assert [chunk.codec for chunk in tiny.encode(tiny.prepare(np.ones(1, np.float32), Ef21Params()))] == ["none"]
 
 
-@pytest.mark.parametrize("own", [{"on_nonfinite": "propagate"}, {"error_feedback": "on"}, {"ratio": 0}])
-def test_what_would_break_the_sum_is_refused(own: dict[str, object]) -> None:
+@pytest.mark.parametrize("settings", [{"on_nonfinite": "propagate"}, {"error_feedback": "on"}, {"ratio": 0}])
+def test_what_would_break_the_sum_is_refused(settings: dict[str, object]) -> None:
     with pytest.raises(ParameterError) as raised:
-        parse_params({"type": "ef21", **own})
-    assert raised.value.parameter == next(iter(own))
+        parse_params({"type": "ef21", **settings})
+    assert raised.value.parameter == next(iter(settings))
 
 
 def test_a_change_beyond_float32_is_cut() -> None:

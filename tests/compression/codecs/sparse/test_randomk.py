@@ -24,7 +24,7 @@ def decoded(payload: Payload, ctx: Context) -> Any:
 def places(**where: Any) -> list[int]:
     ctx = Context(where.pop("key", "w"), 1000, **where)
     payload, _ = RandomK().encode(np.ones(1000, np.float32), None, ctx)
-    return [int(one) for one in np.flatnonzero(decoded(payload, ctx))]
+    return [int(index) for index in np.flatnonzero(decoded(payload, ctx))]
 
 
 def test_places_are_shared_by_ranks_and_differ_otherwise() -> None:

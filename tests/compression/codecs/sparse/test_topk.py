@@ -48,10 +48,10 @@ def test_error_is_at_most_what_is_left_out(rng: np.random.Generator) -> None:
 @pytest.mark.parametrize("name", ["float16", "bfloat16"])
 def test_a_cast_below_the_selection(name: Any, rng: np.random.Generator) -> None:
     x = rng.standard_normal(10_000).astype(np.float32)
-    whole, _ = TopK().encode(x, None, Context("w", x.size))
+    full_precision, _ = TopK().encode(x, None, Context("w", x.size))
     half, _ = TopK(TopKParams(value_dtype=name)).encode(x, None, Context("w", x.size))
-    assert whole.nbytes - half.nbytes == 2 * 100
-    exact, cast = decoded(whole, x.size), decoded(half, x.size)
+    assert full_precision.nbytes - half.nbytes == 2 * 100
+    exact, cast = decoded(full_precision, x.size), decoded(half, x.size)
     assert (np.flatnonzero(cast) == np.flatnonzero(exact)).all()
     assert np.allclose(cast, exact, rtol=2**-8)
     encoder = KeyEncoder("w", x.size, x.dtype)  # what the cast loses is sent later

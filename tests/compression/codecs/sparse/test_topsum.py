@@ -29,9 +29,9 @@ def sent(v: Any) -> Any:
 @pytest.mark.parametrize("n", [1, 2, 3, 31, 1000, 4096])
 @pytest.mark.parametrize("kind", ["normal", "ones", "one", "heavy"])
 def test_published_inequalities(n: int, kind: str, rng: np.random.Generator) -> None:
-    one = np.zeros(n)
-    one[n // 2] = -3
-    v = {"normal": rng.standard_normal(n), "ones": np.ones(n), "one": one, "heavy": rng.standard_cauchy(n)}[kind]
+    spike = np.zeros(n)
+    spike[n // 2] = -3
+    v = {"normal": rng.standard_normal(n), "ones": np.ones(n), "one": spike, "heavy": rng.standard_cauchy(n)}[kind]
     v = v.astype(np.float32)
     q, norm2 = sent(v), float(v.astype(np.float64) @ v.astype(np.float64))
     held = np.count_nonzero(q)

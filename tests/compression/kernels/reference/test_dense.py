@@ -54,18 +54,22 @@ def test_largest_magnitude(twin_of: Load, rng: np.random.Generator) -> None:
 def test_small_floats_are_those_of_other_libraries(kind: Format, rng: np.random.Generator) -> None:
     every = np.arange(2 ** (8 * kind.nbytes)).astype(kind.dtype)
     finite = every[(every & kind.magnitude) <= kind.top]
-    own: Any = finite.view(KINDS[kind]).astype(np.float32)
-    out, one = np.zeros(finite.size, np.float32), np.ones(1, np.float32)
-    reference.decode_floats_add(finite, one, finite.size, kind, out)
-    assert (out == own).all()
-    assert own.max() == kind.largest
+    expected_values: Any = finite.view(KINDS[kind]).astype(np.float32)
+    out, unit_scale = np.zeros(finite.size, np.float32), np.ones(1, np.float32)
+    reference.decode_floats_add(finite, unit_scale, finite.size, kind, out)
+    assert (out == expected_values).all()
+    assert expected_values.max() == kind.largest
     x = np.concatenate(
-        [own, *(np.nextafter(own, np.float32(side)) for side in (-np.inf, np.inf)), own[1:] / 2 + own[:-1] / 2]
+        [
+            expected_values,
+            *(np.nextafter(expected_values, np.float32(side)) for side in (-np.inf, np.inf)),
+            expected_values[1:] / 2 + expected_values[:-1] / 2,
+        ]
     )
     x = np.concatenate([x, *(values(rng, 1000) for _ in range(5))])
     x = x[np.isfinite(x)]
     codes = np.empty(x.size, kind.dtype)
-    reference.encode_floats(x, one, x.size, kind, codes)
+    reference.encode_floats(x, unit_scale, x.size, kind, codes)
     expected: Any = np.clip(x, -kind.largest, kind.largest).astype(KINDS[kind])
     assert same_bits(codes, expected.view(kind.dtype))
 
@@ -76,10 +80,10 @@ def test_small_floats_of_twins(twin_of: Load, kind: Format, rng: np.random.Gener
     for n in LENGTHS:
         for block in (64, 256, max(n, 1)):
             x = values(rng, n)
-            scales, own = (np.full(blocks_of(n, block), 9, np.float32) for _ in range(2))
+            scales, twin_scales = (np.full(blocks_of(n, block), 9, np.float32) for _ in range(2))
             reference.block_scales(x, block, kind.largest, scales)
-            twin.block_scales(x, block, kind.largest, own)
-            assert same_bits(scales, own), (n, block)
+            twin.block_scales(x, block, kind.largest, twin_scales)
+            assert same_bits(scales, twin_scales), (n, block)
             codes, coded = (np.full(n, 255, kind.dtype) for _ in range(2))
             reference.encode_floats(x, scales, block, kind, codes)
             twin.encode_floats(x, scales, block, kind, coded)
@@ -120,13 +124,13 @@ def test_signs_of_twins(twin_of: Load, means: int, rng: np.random.Generator) -> 
             scales = [np.full(blocks_of(n, bucket) * means, 9, np.float32) for _ in range(2)]
             bits = [np.full(blocks_of(n, 8), 255, np.uint8) for _ in range(2)]
             x[np.abs(x) > 3e38] = 1e38
-            for one, r, s, b in zip((reference, twin), residuals, scales, bits, strict=True):
-                one.encode_signs(x, r, bucket, means, s, b)
+            for kernels, r, s, b in zip((reference, twin), residuals, scales, bits, strict=True):
+                kernels.encode_signs(x, r, bucket, means, s, b)
             for pair in (residuals, scales, bits):
                 assert same_bits(*pair), (n, bucket)
             sums = [np.full(n, 3, np.float32) for _ in range(2)]
-            for one, out in zip((reference, twin), sums, strict=True):
-                one.decode_signs_add(bits[0], scales[0], bucket, means, out)
+            for kernels, out in zip((reference, twin), sums, strict=True):
+                kernels.decode_signs_add(bits[0], scales[0], bucket, means, out)
             assert same_bits(*sums), (n, bucket)
 
 

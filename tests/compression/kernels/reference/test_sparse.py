@@ -32,16 +32,16 @@ def test_selection_is_exact_and_ties_go_to_the_lowest_index(twin_of: Load, rng: 
                 order = np.lexsort((np.arange(n), -np.abs(x.astype(np.float64))))[:k]
                 expected = np.sort(order[x[order] != 0])
                 for select in (reference.select_largest, twin.select_largest):
-                    own = select(x, k)
-                    assert own.dtype == np.int64
-                    assert np.array_equal(own, expected), (n, k)
+                    selected = select(x, k)
+                    assert selected.dtype == np.int64
+                    assert np.array_equal(selected, expected), (n, k)
 
 
 def test_scattering_of_twins(twin_of: Load) -> None:
     indices, values = np.array([0, 70_000, 99_999]), np.array([1, 2, 3], np.float32)
-    for one in (reference, twin_of("sparse")):
+    for kernels in (reference, twin_of("sparse")):
         out = np.ones(100_000, np.float32)
-        one.scatter_add(values, indices, out)
+        kernels.scatter_add(values, indices, out)
         assert out[indices].tolist() == [2, 3, 4]
         assert out.sum() == 100_006
 

@@ -142,14 +142,14 @@ class GossipCluster:
         self._stopped: set[str] = set()
         for rank in range(workers):
             self.join(rank)
-        self.run_until(lambda: all(one.machine.member.joined for one in self.trainers), 60.0, "the start")
+        self.run_until(lambda: all(trainer.machine.member.joined for trainer in self.trainers), 60.0, "the start")
 
     def coordinator(self) -> Coordinator:
         return Coordinator(self.config, "job")
 
     @property
     def live(self) -> list[Trainer]:
-        return [one for one in self.trainers if one.alive]
+        return [trainer for trainer in self.trainers if trainer.alive]
 
     def join(self, rank: int | None = None) -> Trainer:
         """Start one more worker."""
@@ -159,7 +159,7 @@ class GossipCluster:
         machine = GossipWorker(config, self.settings, scheduler="memory://scheduler", host="h")
         machine.member.endpoint = f"memory://{name}"
         self.simulator.add(name, machine, listen_as=f"memory://{name}", wire=Wire("job"))
-        self.simulator.call(name, lambda one: one.member.join(self.simulator.now))
+        self.simulator.call(name, lambda machine: machine.member.join(self.simulator.now))
         self.trainers.append(trainer)
         return trainer
 
@@ -190,13 +190,15 @@ class GossipCluster:
 
     def train(self, round: int, limit: float = 600.0) -> None:
         """Until every live worker has come to the end of `round`, and rests there."""
-        for one in self.trainers:
-            one.stop_after = round
-        self.run_until(lambda: all(one.rests for one in self.live), limit, f"round {round}")
+        for trainer in self.trainers:
+            trainer.stop_after = round
+        self.run_until(lambda: all(trainer.rests for trainer in self.live), limit, f"round {round}")
 
     def flat(self) -> NDArray:
         """The models of all live workers, one a row, as float64."""
-        return np.stack([np.concatenate([v.astype(np.float64) for v in one.model.values()]) for one in self.live])
+        return np.stack(
+            [np.concatenate([v.astype(np.float64) for v in trainer.model.values()]) for trainer in self.live]
+        )
 
 
 def small_model(rank: int) -> Model:

@@ -58,14 +58,14 @@ def test_coordinator_that_is_started_again_goes_on() -> None:
     assert job.coordinator.journal() == journal, "something was forgotten"
     job.sent.clear()
     job.send("n0", Beat())
-    assert [one.failure.error for one in job.take("n0", Failed)] == ["PeerLostError"]
+    assert [message.failure.error for message in job.take("n0", Failed)] == ["PeerLostError"]
     for rank in (2, 0):
         job.enter(rank, job="job", round=3 + rank)  # one was further than the journal says
         assert job.task(rank).rank == rank
         job.ready(rank)
         assert job.rounds(rank) == []
     job.tick(5.1)
-    assert [one.round for one in job.rounds(0)] == [7], "they do not wait for the third for ever"
+    assert [message.round for message in job.rounds(0)] == [7], "they do not wait for the third for ever"
     job.enter(7, rank=None)
     assert job.task(7).rank == 3
 

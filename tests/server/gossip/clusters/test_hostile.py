@@ -106,7 +106,7 @@ def test_strangers_change_no_model_and_stop_nobody(seed: int) -> None:
 
     cluster = GossipCluster(4, seed, step=step)
     cluster.train(30, limit=20.0)
-    handles = [one.final_model() for one in cluster.trainers]
+    handles = [trainer.final_model() for trainer in cluster.trainers]
     cluster.run_until(lambda: all(handle.done() for handle in handles), 10.0, "the final model")
     first = np.concatenate(list(cluster.trainers[0].first.values()))
     for handle in handles:

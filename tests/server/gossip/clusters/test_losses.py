@@ -35,9 +35,9 @@ def settled_mean(cluster: GossipCluster) -> NDArray:
     """The mean of all models once everybody has told, and what is due to be taken back was taken back."""
     cluster.simulator.run(10.0)
     workers = cluster.simulator.machine(SCHEDULER).workers
-    for one in cluster.live:
-        if workers[one.machine.rank].undo or one.machine.rounds.must_undo:
-            one.machine.rounds.undo(one.model)
+    for trainer in cluster.live:
+        if workers[trainer.machine.rank].undo or trainer.machine.rounds.must_undo:
+            trainer.machine.rounds.undo(trainer.model)
     return np.asarray(cluster.flat().mean(0))
 
 
@@ -58,7 +58,7 @@ def test_no_round_changes_the_mean_of_all_models(seed: int) -> None:
 def test_whoever_misses_the_last_round_hears_of_the_end(seed: int) -> None:
     cluster = GossipCluster(4, seed, Faults(disconnect=0.04), settings={"rounds": 10})
     cluster.train(10, limit=50.0)
-    assert [one.errors for one in cluster.trainers] == [[]] * 4
+    assert [trainer.errors for trainer in cluster.trainers] == [[]] * 4
 
 
 def test_one_sided_exchanges_are_taken_back() -> None:
@@ -72,8 +72,10 @@ def test_one_sided_exchanges_are_taken_back() -> None:
         sent.extend([sender] if isinstance(message, Exchanged) else [])
         return len(sent) == 2
 
-    for one in cluster.trainers:
-        one.model = {key: value + (1 if one is cluster.trainers[0] else -1) for key, value in one.model.items()}
+    for trainer in cluster.trainers:
+        trainer.model = {
+            key: value + (1 if trainer is cluster.trainers[0] else -1) for key, value in trainer.model.items()
+        }
     cluster.simulator.lose(last_promise)
     cluster.train(5)
     cluster.train(8)
@@ -86,13 +88,13 @@ def test_a_killed_worker_costs_two_deadlines_at_most() -> None:
     cluster.train(10)
     simulator, victim = cluster.simulator, cluster.trainers[3]
     simulator.lose(lambda sender, to, message: sender == victim.name and isinstance(message, Exchange))
-    for one in cluster.trainers:
-        one.stop_after = None
+    for trainer in cluster.trainers:
+        trainer.stop_after = None
     cluster.run_until(lambda: not simulator._losses, 10.0, "an exchange")
     cluster.kill(victim)
     timeout = simulator.machine(SCHEDULER).training.timeout
-    killed, round = simulator.now, max(one.round for one in cluster.live)
-    cluster.run_until(lambda: min(one.round for one in cluster.live) >= round + 2, 60.0, "two more rounds")
+    killed, round = simulator.now, max(trainer.round for trainer in cluster.live)
+    cluster.run_until(lambda: min(trainer.round for trainer in cluster.live) >= round + 2, 60.0, "two more rounds")
     assert simulator.now - killed <= 2 * (timeout + cluster.config.heartbeat)
     joiner = cluster.join()
     cluster.run_until(lambda: len(joiner.history) >= 3, 30.0, "the newcomer's rounds")
@@ -107,8 +109,8 @@ def test_job_whose_first_model_is_lost_ends_long_before_the_timeout() -> None:
     cluster = GossipCluster(4, 1)
     first, *others = cluster.trainers
     cluster.kill(first)
-    cluster.run_until(lambda: all(one.errors for one in others), 15.0, "errors")
-    assert ["worker 0 is lost" in str(one.errors[0]) for one in others] == [True] * 3
+    cluster.run_until(lambda: all(trainer.errors for trainer in others), 15.0, "errors")
+    assert ["worker 0 is lost" in str(trainer.errors[0]) for trainer in others] == [True] * 3
 
 
 def test_a_slow_worker_neither_holds_others_up_nor_is_left_out() -> None:
@@ -118,10 +120,10 @@ def test_a_slow_worker_neither_holds_others_up_nor_is_left_out() -> None:
     *fast, slow = cluster.trainers
     slow.compute = (4.0, 4.4)
     before, done, until = fast[0].round, slow.machine.rounds.counters["done"], cluster.simulator.now + 50.0
-    for one in cluster.trainers:
-        one.stop_after = None
+    for trainer in cluster.trainers:
+        trainer.stop_after = None
     cluster.run_until(lambda: cluster.simulator.now > until, 60.0)
-    assert min(one.round for one in fast) - before > 400
+    assert min(trainer.round for trainer in fast) - before > 400
     assert slow.machine.rounds.counters["done"] - done >= 10
 
 
@@ -131,9 +133,9 @@ def test_workers_that_cannot_reach_each_other_meet_others() -> None:
     cluster.train(10)
     cluster.simulator.cut("worker-0", "worker-1")
     cluster.train(100)
-    for one in cluster.trainers:
-        counters = one.machine.rounds.counters
-        assert (one.errors, counters["idle"]) == ([], 0)
+    for trainer in cluster.trainers:
+        counters = trainer.machine.rounds.counters
+        assert (trainer.errors, counters["idle"]) == ([], 0)
         assert counters["failed"] <= 1
 
 

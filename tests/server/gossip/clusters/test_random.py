@@ -44,13 +44,15 @@ class Job:
         return machine
 
     def run(self, seconds: float) -> None:
-        for one in self.cluster.trainers:
-            one.stop_after = None
+        for trainer in self.cluster.trainers:
+            trainer.stop_after = None
         until = self.cluster.simulator.now + seconds
         self.cluster.run_until(lambda: self.cluster.simulator.now >= until, seconds + 1.0)
 
     def any_worker(self) -> Trainer:
-        return self.random.choice([one for one in self.cluster.live if not self.cluster.is_stopped(one.name)])
+        return self.random.choice(
+            [trainer for trainer in self.cluster.live if not self.cluster.is_stopped(trainer.name)]
+        )
 
     def after_a_while(self, action: Callable[[], object]) -> None:
         """Some troubles pass before anybody is given up (6 s), some after."""
@@ -61,12 +63,12 @@ class Job:
         """Train on without troubles, gather the final model, close; return it as every live worker got it."""
         self.run(13.0)
         cluster, simulator = self.cluster, self.cluster.simulator
-        cluster.train(max(one.round for one in cluster.live) + 10)
-        assert [error for one in cluster.trainers for error in one.errors] == []
-        handles = [one.final_model() for one in cluster.live]
+        cluster.train(max(trainer.round for trainer in cluster.live) + 10)
+        assert [error for trainer in cluster.trainers for error in trainer.errors] == []
+        handles = [trainer.final_model() for trainer in cluster.live]
         cluster.run_until(lambda: all(handle.done() for handle in handles), 60.0, "the final model")
-        for one in cluster.live:
-            simulator.call(one.name, lambda machine: machine.member.leave(simulator.now))
+        for trainer in cluster.live:
+            simulator.call(trainer.name, lambda machine: machine.member.leave(simulator.now))
         simulator.run_until(lambda: self.coordinator.finished, 70.0, "the end of the job")
         return [np.concatenate(list(handle.wait(0).values())) for handle in handles]
 
@@ -89,10 +91,10 @@ def cut_from_coordinator(job: Job) -> None:
 
 
 def cut_from_each_other(job: Job) -> None:
-    one, other = job.random.sample([one.name for one in job.cluster.live], 2)
+    first, second = job.random.sample([trainer.name for trainer in job.cluster.live], 2)
     simulator = job.cluster.simulator
-    simulator.cut(one, other)
-    job.after_a_while(lambda: simulator.heal(one, other))
+    simulator.cut(first, second)
+    job.after_a_while(lambda: simulator.heal(first, second))
 
 
 def kill(job: Job) -> None:
@@ -145,7 +147,7 @@ def test_workers_come_and_go(seed: int) -> None:
     assert len(others) == len(live) - 1
     for model in others:
         np.testing.assert_array_equal(model, first)
-    ranks = [one.machine.rank for one in job.cluster.trainers if one.machine.member.joined]
+    ranks = [trainer.machine.rank for trainer in job.cluster.trainers if trainer.machine.member.joined]
     assert len(ranks) == len(set(ranks)), "a rank was given twice"
 
 
@@ -164,7 +166,7 @@ def test_links_of_every_window_connect_all_workers() -> None:
     window = 3 * t_thres // 2
     for start in range(1, 100 - window):
         parts = [{rank} for rank in range(8)]
-        for one, other in (pair for round in range(start, start + window) for pair in pairs[round]):
-            joined = {rank for part in parts if part & {one, other} for rank in part}
+        for worker, other in (pair for round in range(start, start + window) for pair in pairs[round]):
+            joined = {rank for part in parts if part & {worker, other} for rank in part}
             parts = [part for part in parts if not part & joined] + [joined]
         assert len(parts) == 1, f"rounds {start} to {start + window}: {parts}"

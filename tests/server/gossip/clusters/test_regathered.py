@@ -38,11 +38,11 @@ class Ending:
         self.calls: dict[str, Handle] = {}
         self.left: set[str] = set()
         simulator = self.cluster.simulator
-        for one in self.cluster.trainers:
-            simulator.at(simulator.now + self.random.uniform(0.0, spread), self._call, one)
+        for trainer in self.cluster.trainers:
+            simulator.at(simulator.now + self.random.uniform(0.0, spread), self._call, trainer)
 
-    def _call(self, one: Trainer) -> None:
-        self.calls[one.name] = one.final_model()
+    def _call(self, trainer: Trainer) -> None:
+        self.calls[trainer.name] = trainer.final_model()
 
     def soon(self, action: Callable[..., object], *arguments: object) -> None:
         """At a random moment of the gathering."""
