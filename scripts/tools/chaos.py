@@ -288,9 +288,9 @@ def main(
             raise click.UsageError("only root can harm the link of a process: leave out --fault cut and --fault reset")
         click.get_current_context().with_resource(made(hosts.network))
         click.get_current_context().with_resource(inside(hosts.network.host(0)))
-    kept, chance = folder or Path(tempfile.mkdtemp(prefix="chaos-")), random.Random(seed)
+    results, chance = folder or Path(tempfile.mkdtemp(prefix="chaos-")), random.Random(seed)
     longest, hit = dict[str, float](), set[str]()
-    with closing(Job(kept / "disturbed", workers, hosts, compression, step_time)) as job:
+    with closing(Job(results / "disturbed", workers, hosts, compression, step_time)) as job:
         job.recover()
         begin = time.monotonic()
         for together in faults(seed, roles, kinds, workers):
@@ -309,7 +309,7 @@ def main(
 
     comparable = "worker" not in hit and compression == "none"
     total = job.total if comparable else 500  # enough for its speed
-    calm = Job(kept / "undisturbed", workers, hosts, compression, step_time, total=total)
+    calm = Job(results / "undisturbed", workers, hosts, compression, step_time, total=total)
     reference = calm.finish(STUCK + time.monotonic() - begin)
     faulty += [f"undisturbed: {text}" for text in wrong(calm, reference)]
     share = job.speed() / calm.speed()
@@ -321,10 +321,10 @@ def main(
         faulty += [] if same else ["the weights differ from those of an undisturbed run"]
         print(f"weights equal to those of an undisturbed run, bit for bit: {'yes' if same else 'NO'}")
     if faulty:
-        raise click.ClickException("; ".join(faulty) + f". See {kept}")
+        raise click.ClickException("; ".join(faulty) + f". See {results}")
     print("all ranks ended with the same weights, and every round counted once")
     if folder is None:
-        shutil.rmtree(kept)
+        shutil.rmtree(results)
 
 
 if __name__ == "__main__":

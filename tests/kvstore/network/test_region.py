@@ -56,17 +56,19 @@ def test_a_slot_is_free_once_nothing_refers_to_it(region: Region) -> None:
 
 
 def test_an_array_of_the_region_is_not_copied_for_its_readers(region: Region) -> None:
-    (one, view), (two, other) = reader(region), reader(region)
+    (first_reader, view), (second_reader, other) = reader(region), reader(region)
     memory = region.empty(8)
     assert memory is not None
     value = np.frombuffer(memory, np.float32)
     del memory
     value[:] = 1.5, 2.5
-    assert region.put(value.view(np.uint8).data, one) == region.put(value.view(np.uint8).data, two) == 0
+    assert (
+        region.put(value.view(np.uint8).data, first_reader) == region.put(value.view(np.uint8).data, second_reader) == 0
+    )
     first, second = view.read(0, 8), other.read(0, 8)
     del value, first
     assert region.empty(8) is not None  # slot 1, and free again: the second reader still has slot 0
-    assert region.put(b"new", one) == 1
+    assert region.put(b"new", first_reader) == 1
     assert np.frombuffer(second, np.float32).tolist() == [1.5, 2.5]
 
 

@@ -77,7 +77,7 @@ def test_strangers_cannot_hold_any_number_of_connections(make: Make) -> None:
         while len(left) > MOST_UNPROVEN:
             assert time.monotonic() < end, len(left)
             server.receive(0.05)
-            left -= {one for one in select.select(list(left), [], [], 0)[0] if _ended(one)}
+            left -= {connection for connection in select.select(list(left), [], [], 0)[0] if _ended(connection)}
         assert len(left) == MOST_UNPROVEN
     friend = make(OURS)
     friend.connect("server", f"tcp://127.0.0.1:{port}")

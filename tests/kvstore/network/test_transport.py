@@ -20,22 +20,22 @@ Pair = tuple[Transport, Transport]
 
 
 def zmq_pair(endpoint: str) -> Pair:
-    one, other = ZmqTransport(Config()), ZmqTransport(Config())
-    other.connect("one", one.bind(endpoint))
-    return one, other
+    listener, other = ZmqTransport(Config()), ZmqTransport(Config())
+    other.connect("one", listener.bind(endpoint))
+    return listener, other
 
 
 def shared_pair() -> Pair:
-    one, other = (SharedTransport(ZmqTransport(Config()), Config()) for _ in range(2))
-    other.connect("one", one.bind("ipc://*"))
-    return one, other
+    listener, other = (SharedTransport(ZmqTransport(Config()), Config()) for _ in range(2))
+    other.connect("one", listener.bind("ipc://*"))
+    return listener, other
 
 
 def memory_pair() -> Pair:
     network = Network(SimulatedClock(0.0), Faults(), 0)
-    one, other = MemoryTransport(network, "a"), MemoryTransport(network, "b")
-    other.connect("one", one.bind("memory://*"))
-    return one, other
+    listener, other = MemoryTransport(network, "a"), MemoryTransport(network, "b")
+    other.connect("one", listener.bind("memory://*"))
+    return listener, other
 
 
 PAIRS: dict[str, Callable[[], Pair]] = {
@@ -48,10 +48,10 @@ PAIRS: dict[str, Callable[[], Pair]] = {
 
 @pytest.fixture(params=sorted(PAIRS))
 def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
-    one, other = PAIRS[request.param]()
-    yield one, other
+    listener, other = PAIRS[request.param]()
+    yield listener, other
     other.close()
-    one.close()
+    listener.close()
 
 
 def collect(transport: Transport, count: int) -> list[tuple[str, list[Frame]]]:
@@ -63,48 +63,48 @@ def collect(transport: Transport, count: int) -> list[tuple[str, list[Frame]]]:
 
 
 def test_whole_messages_in_order_both_ways(pair: Pair) -> None:
-    one, other = pair
+    listener, other = pair
     sent = [[b"header%d" % number, bytes([number]) * size] for number, size in enumerate((0, 1, 1 << 20, 3, 70_000))]
     for frames in sent:
         assert other.send("one", frames)
-    received = collect(one, len(sent))
+    received = collect(listener, len(sent))
     assert [[bytes(frame) for frame in frames] for _, frames in received] == sent
     assert len({sender for sender, _ in received}) == 1
     sender = received[0][0]
     for frames in reversed(sent):
-        assert one.send(sender, frames)
+        assert listener.send(sender, frames)
     back = collect(other, len(sent))
     assert [name for name, _ in back] == ["one"] * len(sent)
     assert [[bytes(frame) for frame in frames] for _, frames in back] == sent[::-1]
 
 
 def test_an_unknown_peer_cannot_be_reached(pair: Pair) -> None:
-    one, _ = pair
-    assert not one.send("00112233445566aa", [b"x"])
+    listener, _ = pair
+    assert not listener.send("00112233445566aa", [b"x"])
 
 
 def test_receive_ends_without_messages_and_after_a_wake(pair: Pair) -> None:
-    one, _ = pair
-    assert one.receive(0.0) == []
-    one.wake()
+    listener, _ = pair
+    assert listener.receive(0.0) == []
+    listener.wake()
     started = time.monotonic()
-    assert one.receive(5.0) == []
+    assert listener.receive(5.0) == []
     assert time.monotonic() - started < 4.0
 
 
 def test_close_twice(pair: Pair) -> None:
-    one, other = pair
+    listener, other = pair
     other.close()
     other.close()
-    one.close(flush=0.1)
+    listener.close(flush=0.1)
 
 
 def test_a_connection_to_a_process_that_ended_can_be_opened_anew(pair: Pair) -> None:
     """Its ipc socket is gone with it, which is no reason to fail: others find out that the process is lost."""
-    one, other = pair
+    listener, other = pair
     other.send("one", [b"hello"])
-    collect(one, 1)
-    one.close()
+    collect(listener, 1)
+    listener.close()
     other.reconnect("one")
     assert other.send("one", [b"are you there"])
 

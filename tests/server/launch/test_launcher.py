@@ -244,8 +244,8 @@ os.write(1, b"\\xff\\x00\\xfe\\n")
     result = Result(make_plan(program, workers=3), tmp_path)
     found = result.out.splitlines()
     assert len(found) == 3 * 301
-    whole = re.compile(rb"worker \d \| (<x{700}y{700}>|\xff\x00\xfe)")
-    assert all(whole.fullmatch(line) for line in found)
+    intact_line = re.compile(rb"worker \d \| (<x{700}y{700}>|\xff\x00\xfe)")
+    assert all(intact_line.fullmatch(line) for line in found)
 
 
 def test_two_launches_at_once(tmp_path: Path, make_plan: Planner) -> None:

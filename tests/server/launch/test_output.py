@@ -37,8 +37,8 @@ def test_lines_do_not_depend_on_how_the_bytes_arrive() -> None:
     print("seed", seed)  # noqa: T201
     chance = random.Random(seed)
     text = bytes(chance.choice(b"ab\n") for _ in range(2000))
-    whole, cut = Lines(b"> "), Lines(b"> ")
-    expected = whole.feed(text, 0.0) + whole.flush()
+    at_once, cut = Lines(b"> "), Lines(b"> ")
+    expected = at_once.feed(text, 0.0) + at_once.flush()
     found, position = b"", 0
     while position < len(text):
         size = chance.randrange(1, 20)

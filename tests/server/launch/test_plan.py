@@ -70,8 +70,8 @@ def test_workers_share_the_cores_unless_the_user_says_otherwise(monkeypatch: pyt
         assert (seen.get("OMP_NUM_THREADS"), seen.get("NUMBA_NUM_THREADS")) == (threads, threads)
         assert (f"computes with {threads} thread" in made.remark({})) == (workers > 1)
         assert "OMP_NUM_THREADS" not in made.environment(SERVER, 1, {}), "servers compute with one thread anyway"
-    own = {"OMP_NUM_THREADS": "5"}
-    for made, inherited in ((plan(), own), (plan(env=own), {}), (plan(worker_env=own), {})):
+    by_user = {"OMP_NUM_THREADS": "5"}
+    for made, inherited in ((plan(), by_user), (plan(env=by_user), {}), (plan(worker_env=by_user), {})):
         assert made.environment(WORKER, 1, inherited)["OMP_NUM_THREADS"] == "5"
         assert made.remark(inherited) == ""
 
@@ -123,7 +123,9 @@ def test_gossip_job_has_no_servers() -> None:
 
 
 def test_replaced_workers_need_rounds_that_go_on_without() -> None:
-    variables = [plan(**given).environment(SCHEDULER, 0, {}) for given in ({}, {"restarts": 3}, {"min_workers": 2})]
+    variables = [
+        plan(**settings).environment(SCHEDULER, 0, {}) for settings in ({}, {"restarts": 3}, {"min_workers": 2})
+    ]
     assert [read_config(env, required=()).min_workers for env in variables] == [0, 1, 2]
 
 
@@ -157,7 +159,7 @@ def test_variables() -> None:
     assert variables([f"A={text}", "B=", "C"], {"C": "here", "A": "x"}) == {"A": text, "B": "", "C": "here"}
 
 
-@pytest.mark.parametrize("given", ["UNSET", "=value", "", "A=\0"])
-def test_bad_variables(given: str) -> None:
+@pytest.mark.parametrize("text", ["UNSET", "=value", "", "A=\0"])
+def test_bad_variables(text: str) -> None:
     with pytest.raises(ConfigError, match="--env"):
-        variables([given], {"C": "here"})
+        variables([text], {"C": "here"})

@@ -183,15 +183,15 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
         job.wait_for("ready0")
         job.wait_for("ready1")
         roles = ("scheduler", "server", "worker")
-        own = [process for role in roles for process in job.processes(role)]
-        listening = [(one.laddr.ip, one.laddr.port) for process in own for one in process.net_connections("tcp")
-                     if one.status == psutil.CONN_LISTEN]  # fmt: skip
+        processes = [process for role in roles for process in job.processes(role)]
+        listening = [(connection.laddr.ip, connection.laddr.port) for process in processes for connection in process.net_connections("tcp")
+                     if connection.status == psutil.CONN_LISTEN]  # fmt: skip
         assert len(listening) == 3 and {host for host, _ in listening} == {"127.0.0.1"}, listening
         (root,) = job.processes("scheduler")[0].net_connections("tcp")[:1]
         config = Config(root_uri="127.0.0.1", root_port=root.laddr.port, num_workers=2, num_servers=2)
         scheduler = ask_job(config, 30.0).scheduler
         messages = flood(hostile_messages(scheduler.job, marker, seed))
-        memory = {process: process.memory_info().rss for process in own}
+        memory = {process: process.memory_info().rss for process in processes}
         for host, port in listening:
             attack(f"tcp://{host}:{port}", messages)
         for host, port in listening:
@@ -255,8 +255,8 @@ def test_with_the_port_alone_another_user_can_neither_ask_nor_end_anything(run_j
     with run_job.start(train_beside_strangers, workers=1, servers=1, env=ENV, options=NO_PAGE) as job:
         job.wait_for("ready0")
         for role in ("scheduler", "server"):
-            (port,) = {one.laddr.port for one in job.processes(role)[0].net_connections("tcp")
-                       if one.status == psutil.CONN_LISTEN}  # fmt: skip
+            (port,) = {connection.laddr.port for connection in job.processes(role)[0].net_connections("tcp")
+                       if connection.status == psutil.CONN_LISTEN}  # fmt: skip
             asked = [sys.executable, "-c", OTHER_USER, f"tcp://127.0.0.1:{port}"]
             answer = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False)
             assert answer.stdout.strip() == "JoinError", answer
