@@ -22,7 +22,7 @@ from kvstore.errors import (
     ProtocolError,
 )
 from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
-from kvstore.server.differences import differences
+from kvstore.server.scheduler.differences import differences
 from kvstore.server.scheduler.process import listed
 from kvstore.terms import Failure
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError
 from kvstore.optimizer.spec import create_optimizer, spec_from_json, spec_to_json, with_learning_rate
-from kvstore.server.differences import differences
+from kvstore.server.scheduler.differences import differences
 from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import Updates
 from kvstore.terms import Key

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
 from kvstore.optimizer.spec import make_spec, spec_to_json
-from kvstore.server.differences import differences
+from kvstore.server.scheduler.differences import differences
 
 
 def test_only_what_differs() -> None:
