@@ -123,3 +123,24 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     cluster.simulator.run(5.0)
     assert latest_whole(tmp_path).round == 8
     assert [writer._writing is None or writer._writing.done() for writer in snapshots] == [True] * 3
+
+
+@pytest.mark.parametrize(("megabytes", "seconds"), [(0.1, 2), (9.0, 9), (500.0, 30)])
+def test_by_default_a_smaller_model_gets_snapshots_more_often(
+    megabytes: float, seconds: int, make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = make_cluster(workers=1, servers=1, snapshot_dir=str(tmp_path))
+    cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    (worker,) = cluster.workers
+    key, announced = worker.keys["w"], []
+    monkeypatch.setattr("kvstore.dist.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
+    calls: Any = Calls(worker)
+    snapshots = Snapshots(calls, cluster.config, cluster.simulator.machine(worker.name), 0)
+    keys = {"w": key, "large": SimpleNamespace(nbytes=megabytes * 1e6 - key.nbytes, round=0)}
+    monkeypatch.setattr(snapshots, "_take", lambda *arguments: None)
+    for second in range(61):  # a round takes one
+        snapshots.before_push([key], keys, {})
+        if snapshots.due:
+            announced.append(second)
+        cluster.wait([worker.push("w", gradient(0, second))])
+    assert announced == list(range(seconds, 61, seconds))
