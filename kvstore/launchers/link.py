@@ -1,4 +1,4 @@
-"""How who starts the processes of a job tells its scheduler which of them ended."""
+"""How a launcher tells the scheduler of its job which processes have ended."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LAST = 1  # the `sequence` of that status; answers have 0
 
 
 class SchedulerLink:
-    """The connection of who started processes of a job to its scheduler."""
+    """A launcher's connection to the scheduler."""
 
     last_status: Status | None = None
     """Of a scheduler whose job is over, once `tell` or `ask` have come across it."""

@@ -73,7 +73,7 @@ class Services:
                 if any(codes):
                     try:
                         self._begin()
-                    except KVStoreError as error:  # who enters next tries it once more
+                    except KVStoreError as error:  # the next call of `enter` tries it once more
                         _log.error("scheduler or servers have failed, and cannot start again: %s", error)
                 elif codes and None not in codes:
                     self._stop()

@@ -21,7 +21,7 @@ class Handle:
         self._future: Future[Any] = Future()
         self.resolve = self._future.set_result
         self.interrupted: Callable[[], None] | None = None
-        """Called when Ctrl-C or the like ends a wait. Who waited goes on with its arrays, so the call must end."""
+        """Called when Ctrl-C or the like ends a wait. The caller goes on with its arrays, so the call must end."""
         self.on_waited: Callable[[float], None] | None = None  # told after each `wait` how many seconds it took
 
     def __repr__(self) -> str:

@@ -265,7 +265,7 @@ class Member:
         return [Adopt(message.job)]
 
     def _read_roster(self, roster: Roster) -> None:
-        if self.returns or self.min_workers:  # who is not in the roster any more has returned, or was replaced
+        if self.returns or self.min_workers:  # a process that the roster lacks now has returned, or was replaced
             told = {(gone.role, gone.rank): gone for gone in roster.gone}
             self.gone = {key: told[key] for key in self.gone if key in told}
         for gone in roster.gone:

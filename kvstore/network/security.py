@@ -1,7 +1,7 @@
 """Who may connect: ZeroMQ's CURVE mechanism, with keys that follow from a secret that all processes of a job share.
 
 The secret is KVSTORE_SECRET. Without it, connections within this machine use one of the user, which is made on first
-use and kept in a file that only this user can read. Who does not know the secret cannot even begin a handshake, and who
+use and kept in a file that only this user can read. A stranger cannot even begin a handshake, and an impostor that
 listens in place of the true scheduler learns nothing. What is sent is encrypted, too.
 """
 
@@ -145,7 +145,7 @@ def identify(socket: Socket, secret: str) -> None:
 def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[str, str] | None:
     """Return why the process at an advertised endpoint does not let us in, and what to do; None if it does.
 
-    It says nothing and closes the connection. So does a proxy whose scheduler is not up yet: who can wait should.
+    It says nothing and closes the connection. So does a proxy whose scheduler is not up yet, so try again later.
     Also None if nobody is there within `seconds`. Raises AddressError as `choose_endpoint`.
     """
     chosen = choose_endpoint(endpoint, config)
@@ -167,8 +167,8 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
 class Visitors:
     """Watches the connections that a listening socket accepted. Belongs to the socket's thread.
 
-    Reports those that it refused; one that gives up first cannot be told from who only looked whether somebody listens,
-    and is not reported. Cuts those that are too many before their handshake, and those that `inspect` finds.
+    It logs the connections that were refused. A peer that gives up first looks like a check of the port, and is not
+    logged. It cuts connections when too many have had no handshake yet, and those that `inspect` finds.
     """
 
     def __init__(self, socket: Socket, patience: float, longest_message: float) -> None:
@@ -190,7 +190,7 @@ class Visitors:
         """Take what is there. ZeroMQ names the failure, then the connection that ends with it.
 
         It does not name the connection whose handshake succeeded: we take the newest, since handshakes are quick. A
-        wrong guess is forgotten after `HANDSHAKE_LIMIT`. Who speaks another protocol causes no event but its end.
+        wrong guess is forgotten after `HANDSHAKE_LIMIT`. A peer of another protocol causes no event but its end.
         """
         while self.monitor.poll(0):
             event, descriptor, endpoint = read_event(self.monitor)
@@ -213,18 +213,16 @@ class Visitors:
         self._cut_crowd()
 
     def inspect(self, all_read: bool) -> None:
-        """End connections that have taken nothing for `patience` seconds although something waits.
+        """End three kinds of TCP connections. A process of the job connects again, and repeats what it asked.
 
-        The system does so itself (TCP_MAXRT), but not while the other end goes on sending: asking for more, perhaps.
-        Who is only slow takes something now and then; who belongs to the job connects again, and asks again.
+        The peer has taken nothing for `patience` seconds although data wait for it. The system ends such a connection
+        itself (TCP_MAXRT), but not while the peer goes on sending. A peer that is only slow takes some now and then.
 
-        Also those that sent nothing for half of `patience`: ZeroMQ's own thread beats in every process of the job, so
-        such a process is stopped or out of reach. The HEARTBEAT_TTL of its beats does not tell, since ZeroMQ forgets
-        it with the next message.
+        The peer has sent nothing for half of `patience`. ZeroMQ's own thread beats in every process of the job, so that
+        process is stopped or out of reach. HEARTBEAT_TTL does not tell, since ZeroMQ forgets it with the next message.
 
-        Also those whose message does not end, and is longer than `longest_message`: ZeroMQ would store all of it, since
-        it limits frames only. That can be told while every complete message has been read, `all_read`. All this is for
-        TCP; over ipc only processes of this user can connect.
+        The peer's message is longer than `longest_message` and has not ended. ZeroMQ would store all of it, since it
+        limits frames only. This can be told only when every complete message has been read, which `all_read` says.
         """
         if (now := time.monotonic()) < self._next_look or not HAS_TCP_INFO:
             return

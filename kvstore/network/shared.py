@@ -7,7 +7,7 @@ others have a map:
     Accept            I have opened it and read by this row of its table: from now on you may leave frames there
     Placed, rest...   a message, its header and where each payload frame lies: in a slot, or in `rest`
 
-Who cannot open the other's region (of another user or process namespace) does not accept, and nothing changes. A frame
+A process that cannot open the other's region (of another user or namespace) declines, and nothing changes. A frame
 that finds no free slot travels as ever.
 
 A lost connection takes messages along whose frames lie in slots. These are free again once the other side has accepted
@@ -148,7 +148,7 @@ class SharedTransport(WrappingTransport):
                     payload = [rest.pop() if slot == INLINE else view.read(slot, size) for slot, size in places]
                     return frames if rest else [bytes(header), *payload]
                 case Offer(token=token) if self._region is not None and token == self._region.token:
-                    return frames  # our own: who sent it could free what others read
+                    return frames  # our own: its sender could free what others read
                 case Offer(token=token) as offer:
                     if sender not in self._views or self._views[sender].token != token:
                         self._views[sender] = SharedView(offer.process, offer.file, token)

@@ -53,7 +53,7 @@ class Guests:
         return sum(g.orders.run > g.ended and g.silence <= self._dead_after for g in self.by_node.values())
 
     def open(self, plan: Plan) -> None:
-        """A job starts, perhaps again. Who had a rank keeps it."""
+        """A job starts, perhaps again. Guests keep their ranks."""
         self._plan, self._closed = plan, set()
         for guest in self.by_node.values():
             if guest.rank is not None:

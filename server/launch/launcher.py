@@ -224,7 +224,7 @@ class _Launch:
         if guest.rank is None or self.supervision.again:
             return
         process, state = Process(Role.WORKER, guest.rank), self._states().get(guest.rank)
-        # Who fails before the job's first start only makes room for another attempt, as after a misspelt command.
+        # A failure before the job's first start only makes room for another attempt, as after a misspelt command.
         took_part = state != State.JOINING or self.supervision.restarts < self.plan.restarts
         if told.code:
             replaceable = took_part and state != State.LEFT and not told.leaves

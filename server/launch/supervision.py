@@ -137,8 +137,8 @@ class Supervision:
         """A process ended with `code` (below 0: by that signal).
 
         Args:
-            suspended: those that live but stand still, by SIGSTOP or in a debugger. Who fails for lack of them is not
-                to blame.
+            suspended: those that live but stand still, by SIGSTOP or in a debugger. A process that fails for lack
+                of them is not to blame.
             left: it was a worker, and had left the job in good order.
         """
         self.alive.remove(process)

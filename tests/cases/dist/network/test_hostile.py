@@ -184,8 +184,8 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
         job.wait_for("ready1")
         roles = ("scheduler", "server", "worker")
         processes = [process for role in roles for process in job.processes(role)]
-        listening = [(connection.laddr.ip, connection.laddr.port) for process in processes for connection in process.net_connections("tcp")
-                     if connection.status == psutil.CONN_LISTEN]  # fmt: skip
+        ends = [end for process in processes for end in process.net_connections("tcp")]
+        listening = [tuple(end.laddr) for end in ends if end.status == psutil.CONN_LISTEN]
         assert len(listening) == 3 and {host for host, _ in listening} == {"127.0.0.1"}, listening
         (root,) = job.processes("scheduler")[0].net_connections("tcp")[:1]
         config = Config(root_uri="127.0.0.1", root_port=root.laddr.port, num_workers=2, num_servers=2)
