@@ -136,7 +136,7 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     monkeypatch.setattr("kvstore.dist.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
     calls: Any = Calls(worker)
     snapshots = Snapshots(calls, cluster.config, cluster.simulator.machine(worker.name), 0)
-    keys = {"w": key, "large": SimpleNamespace(nbytes=megabytes * 1e6 - key.nbytes, round=0)}
+    keys: Any = {"w": key, "large": SimpleNamespace(nbytes=megabytes * 1e6 - key.nbytes, round=0)}
     monkeypatch.setattr(snapshots, "_take", lambda *arguments: None)
     for second in range(61):  # a round takes one
         snapshots.before_push([key], keys, {})
