@@ -17,7 +17,7 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
-from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.messages import ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key, OnStale
 from kvstore.values.arrays import Template, check_match, flattened, like, memory_of, sum_in_order, write_into
@@ -54,6 +54,8 @@ class DistKey:
     void: bool = False
     first: int = 0
     entered: bool = True
+    sync: bool = True
+    average: bool = False
     extrapolated: bool = False
     counters: Counters = field(default_factory=Counters)
     sent_as: dict[str, int] = field(default_factory=dict)
@@ -115,6 +117,14 @@ class DistKey:
     def servers(self) -> set[int]:
         """All servers that hold a part of it."""
         return {self.server(chunk) for chunk in self.chunks[: self.num_servers]}
+
+    def entry(self) -> KeyEntry:
+        """Return what servers are told of this key when it is assigned or declared."""
+        return KeyEntry(
+            key=self.key, shape=self.template.shape, dtype=self.dtype.name, epoch=self.epoch, sync=self.sync,
+            average=self.average, round=self.round, staleness=self.staleness, on_stale=self.on_stale,
+            on_one_server=self.on_one_server, first=self.first, extrapolated=self.extrapolated,
+        )  # fmt: skip
 
     def pull_entry(self, chunk: int) -> ChunkEntry:
         """Return what a pull of this chunk asks for: the value after all pushes of this worker."""

@@ -54,7 +54,6 @@ from kvstore.network.messages import (
     ChunkEntry,
     Declared,
     Failed,
-    Located,
     Message,
     State,
     Status,
@@ -152,7 +151,7 @@ class Session:
                 return [action for sequence in sequences for action in self._answer(sender, sequence, message, (), now)]
             case Again(sequence=sequence):
                 return self._lane_of(sender).repeat_push(sequence)
-            case Located() | Declared() | State() | Status():
+            case Declared() | State() | Status():
                 return self._answer(sender, message.sequence, message, frames, now)
             case Failed(sequence=None, failure=failure):
                 self._complaints[sender] = failure.text

@@ -81,7 +81,7 @@ class DistStore(KVStore):
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls)
         self._settings = JobSettings(self._calls, self.rank, config.num_servers, self.replaces)
-        self._assigner = Assigner(self._calls, config, self.rank, self._member.life, self._sync, average)
+        self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._earlier_rounds = 0
         self._resumption: Resumption | None = None
         if config.resume:
@@ -441,7 +441,7 @@ class DistStore(KVStore):
         on_one_server = self._settings.needs_whole or (policy is not None and policy.whole(key, template.dtype))
         new = DistKey(
             key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
-            rank=self.rank, on_one_server=on_one_server,
+            rank=self.rank, on_one_server=on_one_server, sync=self._sync, average=self._average,
             staleness=-1 if config.staleness is None else config.staleness,
             on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=key in self._extrapolated,
         )  # fmt: skip

@@ -29,7 +29,7 @@ from kvstore.terms import (
     WorkerRequest,
 )
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 
 # --- membership: any process <-> scheduler ------------------------------------------------------------------------
 
@@ -215,26 +215,11 @@ class ValueEntry(Entry, frozen=True):
     base: Count = 0
 
 
-class AssignEntry(Entry, frozen=True):
-    """Overwrites a chunk (the `epoch`-th assignment) once `round` rounds are applied; the first one creates it."""
+class KeyEntry(Entry, frozen=True):
+    """A key as one worker sees it at its `epoch`-th assignment, which follows `round` pushes of that worker.
 
-    key: Key
-    chunk: Count
-    shape: Shape
-    dtype: str
-    epoch: Count
-    round: Count
-    sync: bool
-    average: bool = False
-    on_one_server: bool = False
-    staleness: Bound = -1
-    on_stale: OnStale = OnStale.BLOCK
-    extrapolated: bool = False
-
-
-class DeclareEntry(Entry, frozen=True):
-    """A worker's view of a key; answered once the key has seen `epoch` assignments, which stand for its first
-    `round` pushes too. `enters`: the worker took the place of a lost one, and pushes the rounds after `round`."""
+    The other fields are those of `DistKey`. Rank 0 alone decides the last three.
+    """
 
     key: Key
     shape: Shape
@@ -245,7 +230,23 @@ class DeclareEntry(Entry, frozen=True):
     round: Count = 0
     staleness: Bound = -1
     on_stale: OnStale = OnStale.BLOCK
-    enters: bool = False
+    on_one_server: bool = False
+    first: Rank = 0
+    extrapolated: bool = False
+
+
+class AssignEntry(KeyEntry, frozen=True):
+    """Overwrites a chunk of the key once `round` rounds are applied; the first assignment creates it."""
+
+    chunk: Count = 0
+
+
+class DeclaredEntry(Entry, frozen=True):
+    """Rank 0's view of a key, with the latest `round` that this server has seen of it, and `WriteState.earlier`."""
+
+    definition: KeyEntry
+    round: Count
+    earlier: int | None = None
 
 
 class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
@@ -269,33 +270,6 @@ class Values(Tagged, frozen=True, kw_only=True, tag="values"):
     entries: list[ValueEntry]
 
 
-# Where keys lie: rank 0 chooses, server 0 knows, the other ranks ask it before they use a key.
-#
-#   rank 0 ── Place ──▶ server 0
-#   rank 1 ── Locate ─▶ server 0        waits until rank 0 has placed the keys
-#          ◀─ Located ─
-
-
-class Place(WorkerRequest, frozen=True, kw_only=True, tag="place"):
-    """Rank 0 tells server 0 which server holds the first chunk of each of these keys; answered by Ack."""
-
-    keys: list[Key]
-    servers: list[Rank]
-
-
-class Locate(PatientRequest, frozen=True, kw_only=True, tag="locate"):
-    """Asks server 0 where keys lie; answered by Located once rank 0 has told, or by Failed."""
-
-    keys: list[Key]
-
-
-class Located(Tagged, frozen=True, kw_only=True, tag="located"):
-    """The server that holds the first chunk of each key, in the order in which they were asked for."""
-
-    sequence: Count
-    servers: list[Rank]
-
-
 class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
     """Values to set, one raw frame per entry; answered by Ack when applied."""
 
@@ -303,21 +277,23 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
-    """Waits until keys exist and compares shapes and dtypes; answered by Declared or Failed. `life`: see `Start`."""
+    """Tells a server how this worker sees keys; answered by Declared or Failed. `life`: see `Start`.
 
-    entries: list[DeclareEntry]
+    With `defines`, rank 0 says that it has assigned all their chunks. Other declarations wait for that one, and are
+    compared with it. With `enters`, a worker in the place of a lost one says that it pushes the rounds after `round`.
+    """
+
+    entries: list[KeyEntry]
     life: Count = 0
+    defines: bool = False
+    enters: bool = False
 
 
 class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
-    """For each declared key, in order: does it lie whole on one server? A worker that took the place of a lost one also
-    learns the last round without it, how many assignments the key has seen, and `WriteState.earlier`."""
+    """The answer to `Declare`, with an entry for each of its keys."""
 
     sequence: Count
-    whole: list[bool]
-    rounds: list[Count] = []
-    epochs: list[Count] = []
-    earlier: list[int | None] = []
+    entries: list[DeclaredEntry]
 
 
 class SetOptimizer(PatientRequest, frozen=True, kw_only=True, tag="set_optimizer"):
@@ -487,7 +463,7 @@ class Status(Tagged, frozen=True, kw_only=True, tag="status"):
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree
-    | Push | Pull | Values | Assign | Place | Locate | Located | Declare | Declared
+    | Push | Pull | Values | Assign | Declare | Declared
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip

@@ -10,7 +10,7 @@ Nothing read from the wire is ever executed, imported or unpickled: the header c
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PROTOCOL_VERSION, WITHOUT_JOB, Message
-from kvstore.terms import Frame, Limits
+from kvstore.terms import MAX_ENTRIES, Frame, Limits
 
 
 class _Envelope(msgspec.Struct, omit_defaults=True):
@@ -101,3 +101,20 @@ class Wire:
 def frame_bytes(frame: Frame) -> int:
     """Size of a payload frame in bytes."""
     return frame.nbytes if isinstance(frame, memoryview) else len(frame)
+
+
+def batched(
+    chunks: Iterable[tuple[str, Any, Frame]], message_bytes: int
+) -> Iterator[tuple[str, list[Any], list[Frame]]]:
+    """Group (receiver, entry, frame) into messages of up to `message_bytes`; a larger frame goes alone."""
+    batches: dict[str, tuple[list[Any], list[Frame], int]] = {}
+    for to, entry, frame in chunks:
+        entries, frames, size = batches.get(to) or ([], [], 0)
+        if entries and (size + frame_bytes(frame) > message_bytes or len(entries) == MAX_ENTRIES):
+            yield to, entries, frames
+            entries, frames, size = [], [], 0
+        entries.append(entry)
+        frames.append(frame)
+        batches[to] = entries, frames, size + frame_bytes(frame)
+    for to, (entries, frames, _) in batches.items():
+        yield to, entries, frames

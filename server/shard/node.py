@@ -80,7 +80,7 @@ class ServerMachine(MemberMachine):
         self._under_way: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
         self._workers: dict[int, str] = {}
-        """The addresses of the ranks that have declared keys here, which all but the first rank 0 do."""
+        """The addresses of the workers by rank, from their declarations."""
         if config.resume:
             _, self._snapshots.user_state = resumed(config.resume)
         member.report = self._report

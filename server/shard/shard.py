@@ -26,12 +26,21 @@ from kvstore.errors import (
 from kvstore.machines.machine import Action, Send
 from kvstore.machines.trace import Timer
 from kvstore.network import messages
-from kvstore.network.messages import AssignEntry, ChunkEntry, Gone, KeyStatus, Message, PushEntry
+from kvstore.network.messages import (
+    AssignEntry,
+    ChunkEntry,
+    DeclaredEntry,
+    Gone,
+    KeyEntry,
+    KeyStatus,
+    Message,
+    PushEntry,
+)
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.state import read_state, write_state
-from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey, check_assignment, new_key
+from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey, check_assignment, check_declaration, new_key
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
 from kvstore.server.shard.waiting import Lack, Outbox, Waiter, Waiting
 from kvstore.server.shard.workers import Workers
@@ -54,8 +63,8 @@ class Shard:
         self._chunk_elements = config.chunk_elements
         self._num_servers = max(1, config.num_servers)
         self.stored: dict[Key, StoredKey] = {}
-        self._first_servers: dict[Key, int] = {}
-        """On server 0: which server holds the first chunk of each key of the job."""
+        self._definitions: dict[Key, KeyEntry] = {}
+        """Rank 0's view of every key of the job, also of those that lie on other servers."""
         self._workers = Workers()
         self._updates = Updates(num_workers, self._workers.gone, new_array, timer)
         self.staleness = self._updates.staleness
@@ -81,8 +90,6 @@ class Shard:
                     pull = partial(self._pull, sender, message, entry)
                     deadline = now + message.timeout
                     self._waiting.serve((entry.key, entry.chunk), Waiter(sender, sequence, deadline, pull, entry))
-            case messages.Locate():
-                self._serve(sender, message, now, partial(self._locate, sender, message))
             case messages.Assign():
                 self._check_assignment(message, frames)
                 self._serve(sender, message, now, partial(self._assign, sender, message, frames))
@@ -94,9 +101,6 @@ class Shard:
                 self._serve(sender, message, now, partial(self._set_optimizer, sender, message))
             case messages.ReadState():
                 self._serve(sender, message, now, partial(self._read_state, sender, message))
-            case messages.Place():
-                self._place(message)
-                self._out.done(sender, message.sequence)
             case messages.SetLearningRate():
                 self._optimizer.set_learning_rate(message.learning_rate, message.multipliers)
                 self._out.done(sender, message.sequence)
@@ -227,22 +231,6 @@ class Shard:
 
     # --- keys -----------------------------------------------------------------------------------------------------
 
-    def _place(self, message: messages.Place) -> None:
-        if message.rank != 0:
-            raise ProtocolError(f"keys placed by rank {message.rank}: rank 0 does that", rank=message.rank)
-        if len(message.keys) != len(message.servers) or max(message.servers, default=0) >= self._num_servers:
-            text = f"{len(message.keys)} keys placed on servers {message.servers[:9]}, the job has {self._num_servers}"
-            raise ProtocolError(text, rank=0)
-        self._first_servers.update(zip(message.keys, message.servers, strict=True))
-        self._changed = True
-
-    def _locate(self, sender: str, message: messages.Locate) -> Lack | None:
-        if lack := self._lack_values(message.keys, self._first_servers.__contains__):
-            return lack
-        servers = [self._first_servers[key] for key in message.keys]
-        self._out.add(Send(sender, messages.Located(sequence=message.sequence, servers=servers)))
-        return None
-
     def _check_assignment(self, message: messages.Assign, frames: Sequence[Frame]) -> None:
         if message.rank != 0:
             raise ProtocolError(f"assignment by rank {message.rank}: values come from rank 0", rank=message.rank)
@@ -278,7 +266,7 @@ class Shard:
         reshaped = stored is None or (stored.shape, stored.dtype, stored.on_one_server) != form
         if stored is None or reshaped:
             before = stored
-            stored = self.stored[entry.key] = new_key(entry, self._chunk_elements, self._num_servers)
+            stored = self.stored[entry.key] = new_key(entry)
             self._choose_pull_codec(stored)
             self._updates.exclude_lost_workers(stored, before)
         value = np.frombuffer(frame, np.uint8).copy().view(dtype)
@@ -303,33 +291,47 @@ class Shard:
     def _declare(self, sender: str, message: messages.Declare) -> Lack | None:
         if message.life and not self._workers.has_place(message.rank, sender):
             return None  # it died, and nobody waits for the answer
-        epochs = {entry.key: entry.epoch for entry in message.entries}
-        lack = self._lack_values(
-            list(epochs), lambda key: key in self.stored and self.stored[key].has_seen(epochs[key])
-        )
-        if lack is not None:
-            return lack
-        declared = [(self.stored[entry.key], entry) for entry in message.entries]
-        for stored, entry in declared:
-            if (error := stored.difference(entry, message.rank)) is not None:
-                raise error
-        rounds: list[int] = []
-        for stored, entry in declared:
-            if message.life:  # an asynchronous worker may go on anywhere: its pushes have numbers of their own
-                settled = entry.enters and not stored.sync
-                rounds.append(entry.round if settled else max(entry.round, stored.latest_round))
-            if entry.enters:
-                self._updates.enter(stored, message.rank, rounds[-1])
-            for chunk in stored.chunks.values():
-                self._updates.skip(stored, chunk, message.rank, entry.round)
-                self._waiting.retry((entry.key, chunk.index))
-        answer = messages.Declared(
-            sequence=message.sequence, whole=[stored.on_one_server for stored, _ in declared], rounds=rounds,
-            epochs=[stored.epoch for stored, _ in declared] if rounds else [],
-            earlier=[stored.earlier for stored, _ in declared] if rounds else [],
-        )  # fmt: skip
-        self._out.add(Send(sender, answer))
+        if message.defines:
+            self._define(message)
+        if undefined := next(filter(self._is_undefined, reversed(message.entries)), None):  # the last is defined last
+            self._need_rank_0(f"gave key {undefined.key!r} its value")
+            return partial(self._late_declaration, message)
+        for entry in message.entries:
+            check_declaration(entry, self._definitions[entry.key], message.rank)
+        entries = [self._declare_key(message, entry) for entry in message.entries]
+        self._out.add(Send(sender, messages.Declared(sequence=message.sequence, entries=entries)))
         return None
+
+    def _define(self, message: messages.Declare) -> None:
+        if message.rank != 0:
+            raise ProtocolError(f"keys defined by rank {message.rank}: rank 0 does that", rank=message.rank)
+        if (server := max((entry.first for entry in message.entries), default=0)) >= self._num_servers:
+            raise ProtocolError(f"a key is placed on server {server}, the job has {self._num_servers}", rank=0)
+        for entry in message.entries:
+            if self._definitions.get(entry.key, entry).epoch <= entry.epoch:  # else it is a late repeat
+                self._definitions[entry.key] = entry
+        self._changed = True
+
+    def _is_undefined(self, entry: KeyEntry) -> bool:
+        return entry.key not in self._definitions or self._definitions[entry.key].epoch < entry.epoch
+
+    def _late_declaration(self, message: messages.Declare) -> KVStoreError:
+        keys = [entry.key for entry in message.entries if self._is_undefined(entry)]
+        text = f"rank 0 has not called init or broadcast for {len(keys)} keys, first {keys[0]!r}"
+        return OperationTimeoutError(text, key=keys[0])
+
+    def _declare_key(self, message: messages.Declare, entry: KeyEntry) -> DeclaredEntry:
+        definition, stored = self._definitions[entry.key], self.stored.get(entry.key)
+        if stored is None or stored.latest_epoch < definition.epoch:  # in its present shape it has no chunk here
+            return DeclaredEntry(definition, entry.round)
+        # An asynchronous worker may go on anywhere: its pushes have numbers of their own.
+        latest = entry.round if message.enters and not stored.sync else max(entry.round, stored.latest_round)
+        if message.enters:
+            self._updates.enter(stored, message.rank, latest)
+        for chunk in stored.chunks.values():
+            self._updates.skip(stored, chunk, message.rank, entry.round)
+            self._waiting.retry((entry.key, chunk.index))
+        return DeclaredEntry(definition, latest, stored.earlier)
 
     def _set_optimizer(self, sender: str, message: messages.SetOptimizer) -> Lack | None:
         if message.rank == 0 and not self._optimizer.has_turn(message.turn):
@@ -369,20 +371,6 @@ class Shard:
             text = f"chunk {index} of key {key!r} is not on this server: call init first"
             raise KeyNotInitializedError(text, key=key)
         return stored, stored.chunks[index]
-
-    def _lack_values(self, keys: Sequence[Key], has: Callable[[Key], bool]) -> Lack | None:
-        """What a request lacks if rank 0 has yet to give a value to one of these keys; the last one tells first."""
-        missing = next((key for key in reversed(keys) if not has(key)), None)
-        if missing is None:
-            return None
-        self._need_rank_0(f"gave key {missing!r} its value")
-
-        def lack() -> KVStoreError:
-            without = [key for key in keys if not has(key)]
-            text = f"rank 0 has not called init or broadcast for {len(without)} keys, first {without[0]!r}"
-            return OperationTimeoutError(text, key=without[0])
-
-        return lack
 
     def _need_rank_0(self, deed: str) -> None:
         """Raise an error for those who wait for something that rank 0 did not do before it was out."""

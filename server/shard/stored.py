@@ -13,7 +13,7 @@ import numpy as np
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, KVStoreError, MismatchError, ProtocolError
-from kvstore.network.messages import AssignEntry, ChunkEntry, DeclareEntry, KeyStatus, ValueEntry
+from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, KeyStatus, ValueEntry
 from kvstore.server.shard.aggregate import Aggregate, Array
 from kvstore.terms import Frame, Key, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
@@ -115,8 +115,8 @@ class StoredChunk:
 class StoredKey:
     """A key and the chunks of it that lie here.
 
-    `expected` is the number of chunks that lie here once all are assigned. `staleness` is the bound of an asynchronous
-    key, -1 for none, and `on_stale` what happens beyond it. `pull_codec` encodes its values for workers, None for raw.
+    `staleness` is the bound of an asynchronous key, -1 for none, and `on_stale` what happens beyond it.
+    `pull_codec` encodes its values for workers, None for raw.
     `counts_from` says from which round the workers that were lost count again: infinity for those that are still out.
     `earlier`: see `WriteState`. `extrapolated`: see `KVStore._extrapolate`.
 
@@ -131,7 +131,6 @@ class StoredKey:
     sync: bool
     average: bool
     on_one_server: bool
-    expected: int
     staleness: int = -1
     on_stale: str = OnStale.BLOCK
     extrapolated: bool = False
@@ -149,42 +148,12 @@ class StoredKey:
 
     @property
     def complete(self) -> bool:
-        """Have all chunks that belong here been assigned?"""
-        return len(self.chunks) == self.expected
+        """Whether all elements of the key lie here."""
+        return sum(chunk.value.size for chunk in self.chunks.values()) == self.elements
 
     def whose(self, rank: int) -> int:
         """Return to whom a push of this rank belongs: JOINT for a synchronous key, whose rounds are everybody's."""
         return JOINT if self.sync else rank
-
-    @property
-    def epoch(self) -> int:
-        """How many assignments every chunk here has seen."""
-        return min((chunk.epoch for chunk in self.chunks.values()), default=0)
-
-    def has_seen(self, epoch: int) -> bool:
-        """Have all chunks that belong here been assigned so often? The last ones, which are the latest, tell first."""
-        return self.complete and all(chunk.epoch >= epoch for chunk in reversed(self.chunks.values()))
-
-    def difference(self, entry: DeclareEntry, rank: int) -> KVStoreError | None:
-        """Return an error that says how a worker's view of this key differs from rank 0's; None if it does not."""
-        if (self.shape, self.dtype.name) != (entry.shape, entry.dtype):
-            return ArrayError(
-                f"key {entry.key!r}: rank {rank} gave shape {entry.shape} and dtype {entry.dtype}, "
-                f"rank 0 gave {self.shape} and {self.dtype.name}", key=entry.key, rank=rank,
-            )  # fmt: skip
-        for name, declared, stored in (
-            ("sync", entry.sync, self.sync),
-            ("average", entry.average, self.average),
-            ("staleness", entry.staleness, self.staleness),
-            ("on_stale", entry.on_stale, self.on_stale),
-        ):
-            if declared != stored:
-                return MismatchError(
-                    f"key {entry.key!r}: rank {rank} created its store with {name}={declared}, rank 0 with "
-                    f"{name}={stored}",
-                    key=entry.key, rank=rank,
-                )  # fmt: skip
-        return None
 
     @property
     def latest_round(self) -> int:
@@ -248,14 +217,24 @@ def check_assignment(
         raise KeyExistsError(f"key {entry.key!r} is already initialised; overwrite it by broadcast", key=entry.key)
 
 
-def new_key(entry: AssignEntry, chunk_elements: int, num_servers: int) -> StoredKey:
-    """The key that an assignment creates or redefines; it knows how many of its chunks lie on this server."""
-    elements = math.prod(entry.shape)
-    count = chunk_count(elements, chunk_elements)
-    first = 0 if entry.on_one_server else entry.chunk % num_servers
-    expected = len(range(first, count, 1 if entry.on_one_server else num_servers))
+def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int) -> None:
+    """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
+    if (definition.shape, definition.dtype) != (entry.shape, entry.dtype):
+        raise ArrayError(
+            f"key {entry.key!r}: rank {rank} gave shape {entry.shape} and dtype {entry.dtype}, "
+            f"rank 0 gave {definition.shape} and {definition.dtype}", key=entry.key, rank=rank,
+        )  # fmt: skip
+    for name in ("sync", "average", "staleness", "on_stale"):
+        declared, defined = getattr(entry, name), getattr(definition, name)
+        if declared != defined:
+            text = f"rank {rank} created its store with {name}={declared}, rank 0 with {name}={defined}"
+            raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
+
+
+def new_key(entry: KeyEntry) -> StoredKey:
+    """Return the key that an assignment creates or redefines, without any chunk yet."""
     return StoredKey(
-        key=entry.key, shape=entry.shape, dtype=named_dtype(entry.dtype, entry.key), elements=elements, sync=entry.sync,
-        average=entry.average, on_one_server=entry.on_one_server, expected=expected, staleness=entry.staleness,
+        key=entry.key, shape=entry.shape, dtype=named_dtype(entry.dtype, entry.key), elements=math.prod(entry.shape),
+        sync=entry.sync, average=entry.average, on_one_server=entry.on_one_server, staleness=entry.staleness,
         on_stale=entry.on_stale, extrapolated=entry.extrapolated,
     )  # fmt: skip

@@ -369,7 +369,7 @@ def _all_chunks(stored: StoredKey, entry: PushEntry, rank: int) -> list[StoredCh
         ConfigError: other servers hold a part of it.
     """
     chunks = [stored.chunks[index] for index in sorted(stored.chunks)]
-    if sum(chunk.value.size for chunk in chunks) != stored.elements or chunks[0].index != entry.chunk:
+    if not stored.complete or chunks[0].index != entry.chunk:
         raise ConfigError(
             f"rank {rank} pushes key {entry.key!r} whole, as {entry.codec}, but its chunks lie on several servers: "
             f"call set_gradient_compression before init, or give the key another codec by per_key",

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from kvstore.errors import KVStoreError
 from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
-from kvstore.network.wire import frame_bytes
-from kvstore.terms import MAX_ENTRIES, Failure, Frame
+from kvstore.network.wire import batched
+from kvstore.terms import Failure, Frame
 
 Lack: TypeAlias = Callable[[], KVStoreError]
 """Says what a request has waited for in vain."""
@@ -77,33 +77,19 @@ class Waiting:
         return waiter.lack is None
 
 
-@dataclass
-class _Parcel:
-    entries: list[ValueEntry] = field(default_factory=list)
-    frames: list[Frame] = field(default_factory=list)
-    size: int = 0
-
-
 class Outbox:
     """Collects what one step wants sent; values to one receiver share messages of up to `message_bytes`."""
 
     def __init__(self, message_bytes: int) -> None:
         self._message_bytes = message_bytes
         self._actions: list[Action] = []
-        self._parcels: dict[str, _Parcel] = {}
+        self._values: list[tuple[str, ValueEntry, Frame]] = []
 
     def add(self, action: Action) -> None:
         self._actions.append(action)
 
     def value(self, to: str, entry: ValueEntry, frame: Frame) -> None:
-        parcel = self._parcels.setdefault(to, _Parcel())
-        full = parcel.size + frame_bytes(frame) > self._message_bytes or len(parcel.entries) == MAX_ENTRIES
-        if parcel.entries and full:
-            self._actions.append(Send(to, Values(entries=parcel.entries), parcel.frames))
-            parcel = self._parcels[to] = _Parcel()
-        parcel.entries.append(entry)
-        parcel.frames.append(frame)
-        parcel.size += frame_bytes(frame)
+        self._values.append((to, entry, frame))
 
     def done(self, to: str, sequence: int) -> None:
         self._actions.append(Send(to, Ack(sequences=[sequence])))
@@ -115,6 +101,7 @@ class Outbox:
     def take(self) -> list[Action]:
         """Return everything that was collected, and begin anew."""
         actions = self._actions
-        actions += [Send(to, Values(entries=parcel.entries), parcel.frames) for to, parcel in self._parcels.items()]
-        self._actions, self._parcels = [], {}
+        for to, entries, frames in batched(self._values, self._message_bytes):
+            actions.append(Send(to, Values(entries=entries), frames))
+        self._actions, self._values = [], []
         return actions

@@ -33,9 +33,9 @@ from kvstore.network.messages import (
     ChunkEntry,
     Declare,
     Declared,
-    DeclareEntry,
     Failed,
     Gone,
+    KeyEntry,
     Message,
     Pull,
     Push,
@@ -140,33 +140,29 @@ class Worker:
         new = self.keys[key] = DistKey(
             key, describe(value, key), config.chunk_elements, config.num_servers, self.rank, on_one_server,
             -1 if config.staleness is None else config.staleness, config.on_stale, epoch=epoch,
+            sync=self.cluster.sync, average=self.cluster.average,
         )  # fmt: skip
         new.follow(self.policy)
         new.round = old.round if old else 0
         new.first = key_hash(key) % config.num_servers
         if self.rank == 0:
-            flat = np.asarray(value).reshape(-1)
-            sync, average = self.cluster.sync, self.cluster.average
-            parts = list(assignments([(new, flat)], sync, average, config.message_bytes))
-        else:
-            pairs = [(new, server) for server in sorted(new.servers)]
-            parts = declarations(pairs, self.cluster.sync, self.cluster.average)
-        return self.submit(f"init of {key!r}", parts)
+            values = assignments([(new, np.asarray(value).reshape(-1))], config.message_bytes)
+            self.cluster.wait([self.submit(f"value of {key!r}", list(values))], 2 * config.timeout)
+        return self.submit(f"init of {key!r}", declarations([new], 0, defines=self.rank == 0))
 
     def enter(self, key: Key, lost: Worker, after: int = 0) -> None:
         """Take part in a key's rounds from now on, in the place of a lost worker. `after`: the round of other keys."""
         cluster, before = self.cluster, lost.keys[key]
         new = self.keys[key] = DistKey(
             key, before.template, before.chunk_elements, before.num_servers, self.rank, before.on_one_server,
-            before.staleness, before.on_stale, first=before.first,
+            before.staleness, before.on_stale, first=before.first, sync=cluster.sync, average=cluster.average,
         )  # fmt: skip
         new.follow(self.policy)
         life = cluster.simulator.machine(self.name).member.life
-        servers = [(new, server) for server in sorted(new.servers)]
         for enters in itertools.chain([False], itertools.repeat(True)):  # first it learns the round, then it enters
-            asked = declarations(servers, cluster.sync, cluster.average, life, enters)
+            asked = declarations([new], life, enters=enters)
             cluster.wait([self.submit(f"entry to {key!r}", asked)])
-            told = {number for request in asked if request.answer for number in request.answer[0].rounds}
+            told = {entry.round for request in asked if request.answer for entry in request.answer[0].entries}
             if enters and told == {new.round}:
                 break
             new.round = max(*told, after)
@@ -285,7 +281,7 @@ class Cluster:
 
     def init(self, key: Key, value: Any, epoch: int = 1, on_one_server: bool = False) -> None:
         """On all workers; they have it when this returns."""
-        self.wait([worker.init(key, value, epoch, on_one_server) for worker in self.workers])
+        self.wait([worker.init(key, value, epoch, on_one_server) for worker in reversed(self.workers)])
 
     def set_optimizer(self, name: str, **params: Any) -> None:
         self.wait([worker.set_optimizer(name, **params) for worker in self.workers])
@@ -347,13 +343,14 @@ class ShardHarness:
         array = np.asarray(value)
         part = array.reshape(-1)[chunk * 64 : chunk * 64 + 64]
         fields = {"epoch": 1, "round": 0, "sync": True, **facts}
-        entry = AssignEntry(key, chunk, array.shape, array.dtype.name, **fields)
+        entry = AssignEntry(key, array.shape, array.dtype.name, chunk=chunk, **fields)
         return self.send(rank, Assign(sequence=self.next(), rank=rank, entries=[entry], timeout=10.0), part)
 
     def declare(self, rank: int, key: str, shape: tuple[int, ...] = (2,), **facts: Any) -> list[str]:
         fields: dict[str, Any] = {"dtype": "float32", "epoch": 1, "sync": True, **facts}
-        entry = DeclareEntry(key, shape, **fields)
-        return self.send(rank, Declare(sequence=self.next(), rank=rank, entries=[entry], timeout=10.0))
+        entry = KeyEntry(key, shape, **fields)
+        message = Declare(sequence=self.next(), rank=rank, entries=[entry], timeout=10.0, defines=rank == 0)
+        return self.send(rank, message)
 
     def push(self, rank: int, key: str, number: int, value: Any, codec: str = "none", **meta: Any) -> list[str]:
         message = Push(sequence=self.next(), rank=rank, entries=[PushEntry(key, 0, number, codec, meta)])
@@ -399,8 +396,8 @@ def _sent(actions: Sequence[Any]) -> list[str]:
                     found.append(f"{action.to} {entry.key}@{entry.round} {np.frombuffer(frame, np.float32).tolist()}")
             case Failed(sequence=sequence, failure=failure):
                 found.append(f"{action.to} failed {sequence}: {failure.error} {failure.text}")
-            case Declared(sequence=sequence, whole=on_one_server):
-                found.append(f"{action.to} declared {sequence} {on_one_server}")
+            case Declared(sequence=sequence, entries=keys):
+                found.append(f"{action.to} declared {sequence} {[key.definition.on_one_server for key in keys]}")
             case message:
                 found.append(f"{action.to} {type(message).__name__}")
     return found

@@ -160,7 +160,7 @@ def _(shard: Shard) -> None:
 
 
 def check_key(stored: StoredKey, updates: Updates) -> None:
-    assert stored.latest_epoch >= stored.epoch
+    assert all(chunk.epoch <= stored.latest_epoch for chunk in stored.chunks.values())
     for index, chunk in stored.chunks.items():
         assert (chunk.key, chunk.index) == (stored.key, index)
         assert chunk.value.dtype == stored.dtype and chunk.master.dtype == accumulator(stored.dtype)

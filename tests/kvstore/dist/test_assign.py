@@ -13,7 +13,7 @@ from kvstore.dist.key import DistKey
 from kvstore.dist.operation import UNTIL_DEADLINE, Request
 from kvstore.dist.store import DistStore
 from kvstore.errors import ArrayError
-from kvstore.network.messages import Assign, AssignEntry, Declare, DeclareEntry
+from kvstore.network.messages import Assign, AssignEntry, Declare, KeyEntry
 from kvstore.values.arrays import Template
 
 MakeJob = Callable[..., Any]
@@ -34,7 +34,7 @@ def flat(elements: int) -> Any:
 
 
 def test_values_are_assigned_in_messages_of_limited_size() -> None:
-    found = list(assignments([(key("a", 150, round=3, epoch=2), flat(150)), (key("b", 2), flat(2))], True, True, 512))
+    found = list(assignments([(key("a", 150, round=3, epoch=2, average=True), flat(150)), (key("b", 2), flat(2))], 512))
     messages: list[Any] = [request.message for request in found]
     assert [[(entry.key, entry.chunk) for entry in message.entries] for message in messages] == [
         [("a", 0), ("a", 1)],
@@ -43,7 +43,7 @@ def test_values_are_assigned_in_messages_of_limited_size() -> None:
     assert messages[0] == Assign(
         sequence=0,
         rank=0,
-        entries=[AssignEntry("a", chunk, (150,), "float32", 2, 3, True, True, False) for chunk in (0, 1)],
+        entries=[AssignEntry("a", (150,), "float32", 2, True, True, 3, chunk=chunk) for chunk in (0, 1)],
         timeout=UNTIL_DEADLINE,
     )
     assert (
@@ -54,19 +54,19 @@ def test_values_are_assigned_in_messages_of_limited_size() -> None:
 
 def test_each_server_is_assigned_its_own_chunks() -> None:
     spread = key("a", 300, servers=3)
-    found = list(assignments([(spread, flat(300))], True, False, 1 << 20))
+    found = list(assignments([(spread, flat(300))], 1 << 20))
     placed = {entry.chunk: request.to for request in found for entry in entries_of(request)}
     assert placed == {chunk: f"server-{spread.server(chunk)}" for chunk in range(5)}
 
 
-def test_declarations_are_grouped_by_server() -> None:
-    a, b = key("a", 4, servers=2, round=7), key("b", 4, servers=2)
-    found = declarations([(a, 0), (b, 1), (b, 0)], False, False)
+def test_declarations_go_to_every_server() -> None:
+    a, b = key("a", 4, servers=2, round=7, sync=False), key("b", 4, servers=2, sync=False)
+    found = declarations([a, b], 0)
     assert [(request.to, [entry.key for entry in entries_of(request)]) for request in found] == [
         ("server-0", ["a", "b"]),
-        ("server-1", ["b"]),
+        ("server-1", ["a", "b"]),
     ]
-    entries = [DeclareEntry("a", (4,), "float32", 1, False, False, 7), DeclareEntry("b", (4,), "float32", 1, False)]
+    entries = [KeyEntry("a", (4,), "float32", 1, False, False, 7), KeyEntry("b", (4,), "float32", 1, False)]
     assert found[0].message == Declare(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE)
 
 

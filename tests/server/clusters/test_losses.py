@@ -194,7 +194,7 @@ class Leftover:
         self.heard: list[Any] = []
 
     def start(self) -> list[Action]:
-        entry = AssignEntry("w", 0, (10,), "float32", 2, 0, True)
+        entry = AssignEntry("w", (10,), "float32", 2, True)
         return [
             Connect("server-0", "memory://server-0"),
             Connect("server-1", "memory://server-1"),

@@ -79,7 +79,7 @@ def test_rule_that_needs_whole_arrays_refuses_spread_keys(
     installed: InstalledOptimizer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(optimizers.OPTIMIZERS, "whole", type("Whole", (Sgd,), {"whole": True}))
-    stored = StoredKey("w", (100,), np.dtype(np.float32), 100, True, False, False, 2)
+    stored = StoredKey("w", (100,), np.dtype(np.float32), 100, True, False, False)
     value: Any = np.zeros(64, np.float32)
     stored.chunks[0] = StoredChunk("w", 0, 0, value, value)
     with pytest.raises(ConfigError, match=r"'whole' needs each array whole, but key 'w' .* call set_optimizer before"):

@@ -111,7 +111,7 @@ def test_modules_are_imported_by_name() -> None:
 def test_a_worker_that_heard_of_the_start_first_is_answered_once_the_server_has(make_cluster: MakeCluster) -> None:
     """An answer without the job's id is refused: what the worker had asked for came only with its repeat."""
     server = make_cluster(workers=1, servers=1).server(None)
-    entry = AssignEntry("w", 0, (2,), "float32", 1, 0, True)
+    entry = AssignEntry("w", (2,), "float32", 1, True)
     assert server.receive("w0", Assign(sequence=7, rank=0, entries=[entry], timeout=5.0), [bytes(8)], 0.0) == []
     assert server.receive("w0", SetCompression(sequence=8, rank=0, params="nonsense"), (), 0.0) == []
     adopt, done, refused = server.receive(SCHEDULER, Start(job="j", rank=0, servers=["memory://server-0"]), (), 1.0)

@@ -1,23 +1,32 @@
-"""Server 0 knows where keys lie, once rank 0 has said so."""
+"""Every server knows where keys lie, once rank 0 has said so."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvstore.config import Config
-from kvstore.errors import ProtocolError
 from kvstore.machines.machine import Action, Send
-from kvstore.network.messages import Ack, Failed, Gone, Locate, Located, Place
+from kvstore.network.messages import Declare, Declared, Failed, Gone, KeyEntry
 from kvstore.server.shard.shard import Shard
 from kvstore.terms import Role
 
 
-def place(*keys: str, server: int = 1, rank: int = 0) -> Place:
-    return Place(sequence=1, rank=rank, keys=list(keys), servers=[server] * len(keys))
+def place(*keys: str, server: int = 1, rank: int = 0, epoch: int = 1) -> Declare:
+    entries = [KeyEntry(key, (2,), "float32", epoch, True, first=server) for key in keys]
+    return Declare(sequence=1, rank=rank, entries=entries, timeout=5.0, defines=True)
 
 
-def locate(*keys: str, sequence: int = 7) -> Locate:
-    return Locate(sequence=sequence, rank=1, keys=list(keys), timeout=5.0)
+def locate(*keys: str, sequence: int = 7, epoch: int = 1) -> Declare:
+    return Declare(sequence=sequence, rank=1, entries=place(*keys, server=0, epoch=epoch).entries, timeout=5.0)
+
+
+def places(actions: list[Action]) -> dict[str, list[int]]:
+    """Return the servers that each receiver is told of."""
+    found = {}
+    for action in actions:
+        assert isinstance(action, Send) and isinstance(action.message, Declared)
+        found[action.to] = [entry.definition.first for entry in action.message.entries]
+    return found
 
 
 def failure(actions: list[Action]) -> tuple[int | None, str, str]:
@@ -29,10 +38,18 @@ def failure(actions: list[Action]) -> tuple[int | None, str, str]:
 def test_who_asks_early_is_told_when_all_of_its_keys_are_placed() -> None:
     shard = Shard(Config(num_servers=3), 3)
     assert shard.receive("b", locate("v", "w"), (), 0.0) == []
-    assert shard.receive("a", place("w", server=2), (), 0.0) == [Send("a", Ack(sequences=[1]))]
-    told = Send("b", Located(sequence=7, servers=[1, 2]))
-    assert shard.receive("a", place("v"), (), 0.0) == [Send("a", Ack(sequences=[1])), told]
-    assert shard.receive("b", locate("v", "w"), (), 0.0) == [told], "asked again"
+    assert places(shard.receive("a", place("w", server=2), (), 0.0)) == {"a": [2]}
+    assert places(shard.receive("a", place("v"), (), 0.0)) == {"a": [1], "b": [1, 2]}
+    assert places(shard.receive("b", locate("v", "w"), (), 0.0)) == {"b": [1, 2]}, "asked again"
+
+
+def test_a_broadcast_waits_for_its_definition_which_a_late_repeat_does_not_undo() -> None:
+    shard = Shard(Config(num_servers=3), 3)
+    shard.receive("a", place("w"), (), 0.0)
+    assert shard.receive("b", locate("w", epoch=2), (), 0.0) == []
+    assert places(shard.receive("a", place("w", epoch=2), (), 0.0)) == {"a": [1], "b": [1]}
+    shard.receive("a", place("w"), (), 0.0)
+    assert places(shard.receive("b", locate("w", epoch=2), (), 0.0)) == {"b": [1]}
 
 
 def test_a_wait_ends_with_its_deadline_or_with_rank_0() -> None:
@@ -46,14 +63,11 @@ def test_a_wait_ends_with_its_deadline_or_with_rank_0() -> None:
     text = "worker 0 left before it gave key 'w' its value"
     assert failure(shard.peer_gone(Gone(Role.WORKER, 0, False))) == (8, "PeerLeftError", text)
     assert failure(shard.receive("b", locate("w", sequence=9), (), 20.0)) == (9, "PeerLeftError", text)
-    assert shard.receive("b", locate("v"), (), 20.0) == [Send("b", Located(sequence=7, servers=[1]))]
+    assert places(shard.receive("b", locate("v"), (), 20.0)) == {"b": [1]}
 
 
-@pytest.mark.parametrize(
-    "wrong", [place("w", rank=1), place("w", server=3), Place(sequence=1, rank=0, keys=["w"], servers=[])]
-)
-def test_nonsense_is_refused(wrong: Place) -> None:
+@pytest.mark.parametrize("wrong", [place("w", rank=1), place("w", server=3)])
+def test_nonsense_is_refused(wrong: Declare) -> None:
     shard = Shard(Config(num_servers=3), 3)
-    with pytest.raises(ProtocolError):
-        shard.receive("a", wrong, (), 0.0)
+    assert failure(shard.receive("a", wrong, (), 0.0))[:2] == (1, "ProtocolError")
     assert shard.receive("b", locate("w"), (), 0.0) == []

@@ -175,11 +175,13 @@ def test_declaration_waits_for_every_chunk_of_a_key(make_shard: Callable[[], Any
     value = np.zeros(100, np.float32)
     assert harness.declare(1, "w", (100,)) == []
     assert harness.assign("w", value, chunk=0) == ["w0 ack 2"]
-    assert harness.assign("w", value, chunk=1) == ["w0 ack 3", "w1 declared 1 [False]"]
+    assert harness.assign("w", value, chunk=1) == ["w0 ack 3"]
+    assert harness.declare(0, "w", (100,)) == ["w0 declared 4 [False]", "w1 declared 1 [False]"]
 
 
 def test_declaration_that_differs_is_refused(w: Any) -> None:
-    assert w.declare(1, "w") == ["w1 declared 2 [False]"]
+    w.declare(0, "w")
+    assert w.declare(1, "w") == ["w1 declared 3 [False]"]
     cases: list[tuple[dict[str, Any], str]] = [
         ({"shape": (3,)}, "ArrayError key 'w': rank 1 gave shape (3,) and dtype float32, rank 0 gave (2,) and float32"),
         (

@@ -17,7 +17,7 @@ from kvstore.network.messages import (
     AssignEntry,
     ChunkEntry,
     Declare,
-    DeclareEntry,
+    KeyEntry,
     Message,
     Pull,
     Push,
@@ -35,7 +35,7 @@ BIG = 2**62
 
 
 def assign(chunk: int = 0, shape: tuple[int, ...] = (2,), dtype: str = "float32", rank: int = 0) -> Assign:
-    entry = AssignEntry("x", chunk, shape, dtype, 1, 0, True)
+    entry = AssignEntry("x", shape, dtype, 1, True, chunk=chunk)
     return Assign(sequence=1, rank=rank, entries=[entry], timeout=1.0)
 
 
@@ -121,9 +121,9 @@ def hostile(chance: random.Random) -> tuple[Message, list[Frame]]:
         pick([False, False, True]),
     )
     assigned = AssignEntry(
-        "v", chunk, shape, dtype, pick(numbers), pick(numbers), flags[0], flags[1], flags[2], staleness, on_stale
+        "v", shape, dtype, pick(numbers), flags[0], flags[1], pick(numbers), staleness, on_stale, flags[2], chunk=chunk
     )
-    declared = DeclareEntry(key, shape, dtype, pick(numbers), flags[0], flags[1], pick(numbers), staleness, on_stale)
+    declared = KeyEntry(key, shape, dtype, pick(numbers), flags[0], flags[1], pick(numbers), staleness, on_stale)
     rate = pick([0.1, -1.0, float("nan"), float("inf")])
     about: dict[str, Any] = {"sequence": pick(numbers), "rank": rank}
     timed = {**about, "timeout": pick([-1.0, 0.0, 1.0, float("inf")])}
@@ -131,7 +131,7 @@ def hostile(chance: random.Random) -> tuple[Message, list[Frame]]:
         Push(entries=[pushed], **about),
         Pull(entries=[ChunkEntry(key, chunk, pick(numbers), pick(numbers))], **timed),
         Assign(entries=[assigned], **timed),
-        Declare(entries=[declared], **timed),
+        Declare(entries=[declared], defines=flags[2], **timed),
         Push(entries=[msgspec.structs.replace(pushed, failure=Failure("X", "y", {"args": 1}))], **about),
         WriteState(
             key=key, chunk=chunk, step=pick(numbers), names=names, dtypes=[pick(dtypes) for _ in frames], **about

@@ -15,7 +15,7 @@ from kvstore.terms import OnStale, Role
 
 
 def stored(bound: int, policy: OnStale = OnStale.BLOCK, sync: bool = False) -> tuple[StoredKey, StoredChunk]:
-    key = StoredKey("w", (4,), np.dtype(np.float32), 4, sync, False, False, 1, bound, policy)
+    key = StoredKey("w", (4,), np.dtype(np.float32), 4, sync, False, False, bound, policy)
     chunk = StoredChunk("w", 0, 0, np.zeros(4, np.float32), np.zeros(4, np.float32))
     key.chunks[0] = chunk
     return key, chunk

@@ -18,10 +18,8 @@ MOMENTUM = create_optimizer(make_spec("sgd", momentum=0.5))
 READ = ReadState(sequence=5, rank=1, key="w", chunk=0)
 
 
-def key(
-    dtype: Any = np.float32, on_one_server: bool = False, sizes: tuple[int, ...] = (2,), expected: int = 1
-) -> StoredKey:
-    stored = StoredKey("w", (sum(sizes),), np.dtype(dtype), sum(sizes), True, False, on_one_server, expected)
+def key(dtype: Any = np.float32, on_one_server: bool = False, sizes: tuple[int, ...] = (2,)) -> StoredKey:
+    stored = StoredKey("w", (sum(sizes),), np.dtype(dtype), sum(sizes), True, False, on_one_server)
     start = 0
     for index, size in enumerate(sizes):
         value = np.arange(start, start + size).astype(dtype)
@@ -114,7 +112,7 @@ def test_optimizer_state_is_copied_out() -> None:
 
 
 def test_state_of_a_whole_key_is_one_array() -> None:
-    stored = key(on_one_server=True, sizes=(2, 1), expected=2)
+    stored = key(on_one_server=True, sizes=(2, 1))
     write(stored, {"state/momentum": np.array([9], np.float32)}, chunk=1)
     write(stored, {"state/momentum": np.array([7, 8], np.float32)}, chunk=0)
     assert stored.state is not None
@@ -170,7 +168,7 @@ def test_malformed_message(names: list[str], dtypes: list[str], frames: list[Fra
 
 
 def test_whole_key_that_lacks_chunks_allocates_nothing() -> None:
-    stored = key(on_one_server=True, expected=2**40)
+    stored = key(on_one_server=True)
     stored.elements = 2**60
     with pytest.raises(CheckpointError, match="not all of its chunks have a value"):
         write(stored, {"state/momentum": F32})

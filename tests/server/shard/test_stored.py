@@ -11,8 +11,8 @@ import pytest
 from kvstore.compression.codec import Context, Payload
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, MismatchError, ProtocolError
-from kvstore.network.messages import AssignEntry, ChunkEntry, DeclareEntry
-from kvstore.server.shard.stored import StoredChunk, StoredKey, check_assignment, new_key
+from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry
+from kvstore.server.shard.stored import StoredChunk, StoredKey, check_assignment, check_declaration, new_key
 from kvstore.terms import OnStale
 
 
@@ -21,8 +21,8 @@ def make_chunk(index: int = 0, size: int = 2, epoch: int = 1) -> StoredChunk:
     return StoredChunk("w", index, index * size, value, value, epoch)
 
 
-def key(expected: int = 2) -> StoredKey:
-    return StoredKey("w", (4,), np.dtype(np.float32), 4, True, False, False, expected)
+def key() -> StoredKey:
+    return StoredKey("w", (4,), np.dtype(np.float32), 4, True, False, False)
 
 
 def test_publishing_replaces_the_value() -> None:
@@ -46,30 +46,28 @@ def test_half_precision_has_a_master_of_its_own() -> None:
     assert chunk.master.tolist() == [1 + 2.0**-20]
 
 
-def test_key_is_complete_with_all_its_chunks_and_as_old_as_the_oldest() -> None:
+def test_key_is_complete_with_all_its_chunks() -> None:
     stored = key()
-    assert (stored.has_seen(1), stored.epoch) == (False, 0)
-    stored.chunks[0] = make_chunk(0, epoch=2)
-    assert (stored.has_seen(1), stored.epoch) == (False, 2)
-    stored.chunks[1] = make_chunk(1)
-    assert (stored.has_seen(1), stored.has_seen(2), stored.epoch) == (True, False, 1)
-    assert stored.spread
+    for index in range(2):
+        assert not stored.complete
+        stored.chunks[index] = make_chunk(index)
+    assert stored.complete and stored.spread
 
 
 def test_key_in_one_chunk_is_not_spread() -> None:
-    stored = key(expected=1)
+    stored = key()
     stored.chunks[0] = make_chunk(size=4)
     assert not stored.spread
 
 
 def test_difference_between_ranks() -> None:
-    stored = key()
-    assert stored.difference(DeclareEntry("w", (4,), "float32", 1, True), 1) is None
-    error = stored.difference(DeclareEntry("w", (2, 2), "float32", 1, True), 1)
-    assert isinstance(error, ArrayError)
-    assert (error.key, error.rank) == ("w", 1)
-    error = stored.difference(DeclareEntry("w", (4,), "float32", 1, False), 1)
-    assert isinstance(error, MismatchError)
+    definition = KeyEntry("w", (4,), "float32", 1, True)
+    check_declaration(definition, definition, 1)
+    with pytest.raises(ArrayError) as caught:
+        check_declaration(KeyEntry("w", (2, 2), "float32", 1, True), definition, 1)
+    assert (caught.value.key, caught.value.rank) == ("w", 1)
+    with pytest.raises(MismatchError):
+        check_declaration(KeyEntry("w", (4,), "float32", 1, False), definition, 1)
 
 
 def test_bytes_are_counted() -> None:
@@ -98,13 +96,13 @@ def test_creating_a_key_does_not_look_at_all_its_chunks_for_each(
     shard.checked = False
     assert shard.declare(1, "w", value.shape) == []
     for index in range(500):
-        answers = shard.assign("w", value, chunk=index)
-    assert len(answers) == 2, "rank 0 and rank 1 have their answers"
+        shard.assign("w", value, chunk=index)
+    assert len(shard.declare(0, "w", value.shape)) == 2, "rank 0 and rank 1 have their answers"
     assert asked < 500 * 10
 
 
 def entry(chunk: int = 0, shape: tuple[int, ...] = (100,), dtype: str = "float32", **facts: Any) -> AssignEntry:
-    return AssignEntry("w", chunk, shape, dtype, facts.pop("epoch", 1), 0, sync=True, **facts)
+    return AssignEntry("w", shape, dtype, facts.pop("epoch", 1), sync=True, chunk=chunk, **facts)
 
 
 def test_the_bytes_of_each_chunk() -> None:
@@ -137,7 +135,7 @@ def test_spread_keys_under_an_optimizer_that_needs_them_whole() -> None:
 
 
 def test_a_late_init_of_a_key_that_was_overwritten() -> None:
-    key = new_key(entry(), 64, 1)
+    key = new_key(entry())
     check_assignment(entry(), bytes(256), key, 64, False)
     value = np.zeros(64, np.float32)
     key.chunks[0] = StoredChunk("w", 0, 0, value, value, epoch=2)
@@ -145,15 +143,6 @@ def test_a_late_init_of_a_key_that_was_overwritten() -> None:
         check_assignment(entry(), bytes(256), key, 64, False)
 
 
-@pytest.mark.parametrize(
-    ("chunk", "servers", "on_one_server", "expected"),
-    [(0, 1, False, 4), (1, 3, False, 1), (0, 3, False, 2), (3, 3, True, 4)],
-)
-def test_a_key_knows_how_many_chunks_lie_here(chunk: int, servers: int, on_one_server: bool, expected: int) -> None:
-    key = new_key(entry(chunk=chunk, shape=(200,), on_one_server=on_one_server), 64, servers)
-    assert (key.elements, key.dtype.name, key.expected) == (200, "float32", expected)
-
-
 def test_a_key_keeps_its_bound_of_staleness() -> None:
-    key = new_key(entry(staleness=3, on_stale=OnStale.SCALE), 64, 1)
+    key = new_key(entry(staleness=3, on_stale=OnStale.SCALE))
     assert (key.staleness, key.on_stale) == (3, OnStale.SCALE)

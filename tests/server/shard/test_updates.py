@@ -51,7 +51,7 @@ class Harness:
     def __init__(self, *chunks: int, sync: bool = True, dtype: Any = np.float32, **facts: Any) -> None:
         self.updates = Updates(2, {})
         self.dtype = np.dtype(dtype)
-        fields = {"average": False, "on_one_server": False, "expected": len(chunks), **facts}
+        fields = {"average": False, "on_one_server": False, **facts}
         self.stored = StoredKey("w", (sum(chunks),), self.dtype, sum(chunks), sync, **fields)
         self.stored.latest_epoch = 1
         start = 0

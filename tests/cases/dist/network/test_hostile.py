@@ -92,7 +92,7 @@ def hostile_messages(job: str, marker: Path, seed: int) -> list[list[bytes]]:
         frames(Register(role=Role.SERVER, endpoint="tcp://[::1]:9", num_workers=2, num_servers=2, chunk_elements=64)),
         frames(
             Assign(sequence=8, rank=0, timeout=1.0, entries=[
-                AssignEntry("big", 0, (1 << 40,), "float32", epoch=1, round=0, sync=True)
+                AssignEntry("big", (1 << 40,), "float32", epoch=1, round=0, sync=True)
             ]), code,
         ),
     ]  # fmt: skip

@@ -15,9 +15,9 @@ from kvstore.network.messages import (
     Barrier,
     Beat,
     ChunkEntry,
-    Locate,
-    Located,
     Message,
+    ReadState,
+    State,
     ValueEntry,
     Values,
 )
@@ -202,11 +202,12 @@ def test_request_is_repeated_on_a_new_connection_with_its_number_and_the_seconds
 
 def test_request_hears_its_answer_once() -> None:
     harness = Harness()
-    request = Request("server-1", Locate(sequence=0, rank=1, keys=["a"], timeout=UNTIL_DEADLINE))
-    harness.submit("location", request)
-    for server in (3, 4):
-        harness.receive("server-1", Located(sequence=1, servers=[server]))
-    assert request.answer == (Located(sequence=1, servers=[3]), ())
+    request = Request("server-1", ReadState(sequence=0, rank=1, key="a", chunk=0))
+    harness.submit("state", request)
+    answers = [State(sequence=1, key="a", chunk=0, step=step, names=[], dtypes=[]) for step in (3, 4)]
+    for answer in answers:
+        harness.receive("server-1", answer)
+    assert request.answer == (answers[0], ())
 
 
 def test_failed_request() -> None:
