@@ -1,16 +1,18 @@
-"""What one worker has queued for, and on its way to, one server; credits bound the bytes on the way."""
+"""What one worker has queued for one other process, and what is on its way there. `dist/session` has the theory."""
 
 from __future__ import annotations
 
 import heapq
-from collections import defaultdict
+import math
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from kvstore.config import Config
-from kvstore.dist.operation import Operation, Pull, Push, receiver_timeout
-from kvstore.machines.machine import Action, Send
+from kvstore.dist.operation import Operation, Pull, Push, Request, receiver_timeout
+from kvstore.errors import KVStoreError
+from kvstore.machines.machine import Action, Reconnect, Send
 from kvstore.network import messages
 from kvstore.network.messages import ChunkEntry
 from kvstore.terms import MAX_ENTRIES, Key
@@ -19,14 +21,15 @@ MAX_STRETCH = 1 << 20
 """How many times the usual credit pulls may have at most, see `Lane.stretch`."""
 PULL_BATCH = 4
 """One request asks for so many messages of values: answers are cut to size by the server, requests are small."""
-
+PAUSE = 0.2
+"""Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
 
 P = TypeVar("P", Push, Pull)
 
 
 @dataclass
 class _Window(Generic[P]):
-    """A priority queue of parts. `flights`: the messages under way by sequence number; `bytes`: their size."""
+    """A priority queue of parts. `flights` has the messages under way by their numbers, and `bytes` their size."""
 
     queue: list[tuple[int, int, P]] = field(default_factory=list)
     flights: dict[int, dict[P, None]] = field(default_factory=dict)
@@ -56,7 +59,7 @@ class _Window(Generic[P]):
         self.bytes += sum(part.size for part in parts)
 
     def land(self, sequence: int, landed: Iterable[P]) -> None:
-        """Some parts of a message are answered: give their credit back."""
+        """Give back the credit of those parts of a message that were answered."""
         flight = self.flights[sequence]
         for part in landed:
             del flight[part]
@@ -79,36 +82,70 @@ class _Window(Generic[P]):
         return dropped
 
 
+@dataclass(slots=True)
+class _ChunkOrder:
+    """The unanswered pulls of one chunk, and the pushes of later rounds that wait for them.
+
+    Each pull has the number of its message, or None while it is queued.
+    """
+
+    pulls: dict[Pull, int | None] = field(default_factory=dict)
+    blocked: deque[Push] = field(default_factory=deque)
+
+    def holds(self, push: Push) -> bool:
+        return any(pull.entry.round < push.entry.round for pull in self.pulls)
+
+
 class Lane:
-    """Pushes and pulls between this worker and one server, each with credits of their own.
+    """The traffic between this worker and one server or the scheduler. Pushes and pulls have separate credits.
 
     A push is acknowledged on receipt, unless its worker is several rounds ahead of the others (`NEAR` in
     `server/shard/shard.py`): then the credits hold that worker back, and no other.
     """
 
     def __init__(self, config: Config, address: str, rank: int, numbers: Iterator[int]) -> None:
-        """`numbers`: gives each message of this worker its number."""
+        """`numbers` gives each message of this worker its number."""
         self.address = address
+        self.lost: KVStoreError | None = None
+        """Why nothing can be delivered here any more."""
+        self.complaint = ""
+        """Why the peer last refused a message that it could not read."""
+        self.disconnected = False
+        self.requests: dict[int, Request] = {}
         self._config = config
         self._rank = rank
         self._numbers = numbers
         self._pushes: _Window[Push] = _Window()
         self._pulls: _Window[Pull] = _Window()
         self._stretched = 1
-        self._awaited: defaultdict[tuple[Key, int], list[tuple[int, Pull]]] = defaultdict(list)
-        """The pulls under way by the chunk that they ask for, each with the number of its message."""
+        self._order: defaultdict[tuple[Key, int], _ChunkOrder] = defaultdict(_ChunkOrder)
+        self._reconnected_at = -math.inf
 
-    def queue_push(self, part: Push) -> None:
-        """Send this chunk when credit allows; larger priority first."""
-        self._pushes.put(part)
+    def queue_push(self, push: Push, first: int = 0) -> None:
+        """Queue a push, unless an unanswered pull of one of its chunks, from `first` on, has to come before it."""
+        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for):
+            order = self._order.get((push.entry.key, chunk))
+            if order is not None and (order.blocked or order.holds(push)):
+                order.blocked.append(push)
+                return
+        self._pushes.put(push)
 
-    def queue_pull(self, part: Pull) -> None:
-        self._pulls.put(part)
+    def queue_pull(self, pull: Pull) -> None:
+        self._order[pull.entry.key, pull.entry.chunk].pulls[pull] = None
+        self._pulls.put(pull)
+
+    def send_request(self, request: Request, now: float) -> Send:
+        sequence = next(self._numbers)
+        self.requests[sequence] = request
+        return request.send(sequence, now)
 
     def pump(self, now: float) -> list[Action]:
         """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
         credit, message_bytes = self._config.credit_bytes, self._config.message_bytes
         actions: list[Action] = []
+        if self.disconnected and now - self._reconnected_at >= PAUSE:
+            self.disconnected, self._reconnected_at = False, now
+            actions += [Reconnect(self.address), *self.repeat(now)]
         while pushes := self._pushes.batch(credit, message_bytes):
             sequence = next(self._numbers)
             self._pushes.launch(sequence, pushes)
@@ -117,12 +154,12 @@ class Lane:
             sequence = next(self._numbers)
             self._pulls.launch(sequence, pulls)
             for part in pulls:
-                self._awaited[part.entry.key, part.entry.chunk].append((sequence, part))
+                self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
             actions.append(self._pull_message(sequence, pulls, now))
         return actions
 
     def stretch(self) -> None:
-        """Called at every tick: double the credit of pulls while some wait for credit and none was answered.
+        """Double the credit of pulls, at every tick, while some wait for credit and none was answered.
 
         A pull may wait on its server for pushes of other workers, which may wait for what this worker does after a
         pull that has no credit yet: with a fixed limit they could wait for each other for ever.
@@ -139,15 +176,16 @@ class Lane:
         return [
             *(self._push_message(sequence, list(pushes)) for sequence, pushes in self._pushes.flights.items()),
             *(self._pull_message(sequence, list(pulls), now) for sequence, pulls in self._pulls.flights.items()),
+            *(part.send(sequence, now) for sequence, part in self.requests.items() if not part.operation.done),
         ]
 
     def repeat_push(self, sequence: int) -> list[Action]:
-        """The server asks for a push that it could not take when it came."""
+        """Send a push again that the server could not keep when it came."""
         pushes = self._pushes.flights.get(sequence)
         return [self._push_message(sequence, list(pushes))] if pushes else []
 
     def acknowledge(self, sequence: int) -> list[Push]:
-        """A push message arrived; its parts are done. Unknown numbers (repeated answers) give nothing."""
+        """Return the pushes of a message that has arrived; a repeated acknowledgement gives none."""
         flight = self._pushes.flights.get(sequence)
         parts = list(flight or ())
         if flight:
@@ -155,48 +193,52 @@ class Lane:
         return parts
 
     def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
-        """Parts that exactly this version of a chunk answers."""
-        waiting = self._awaited.get((entry.key, entry.chunk), [])
-        answered = [(sequence, part) for sequence, part in waiting if part.entry == entry]
-        for sequence, part in answered:
-            self._pulls.land(sequence, [part])
-            self._unawait(part)
-            self._stretched = 1
-        return [part for _, part in answered]
+        """Return the pulls that asked for exactly this version of a chunk, which has arrived."""
+        order = self._order.get((entry.key, entry.chunk))
+        answered = []
+        for pull, sequence in list(order.pulls.items()) if order else ():
+            if sequence is not None and pull.entry == entry:
+                self._pulls.land(sequence, [pull])
+                self._end_pull(pull)
+                self._stretched = 1
+                answered.append(pull)
+        return answered
 
     def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
-        """What waits for a message: for the parts that `entries` name, or for any of its parts if none is named."""
-        flights = (self._pushes.flights.get(sequence), self._pulls.flights.get(sequence))
+        """Return the operations that wait for a message, or for those of its parts that `entries` name."""
+        if sequence in self.requests:
+            return {self.requests[sequence].operation}
+        flight: list[Push | Pull] = [*self._pushes.flights.get(sequence, ()), *self._pulls.flights.get(sequence, ())]
         named = {(entry.key, entry.chunk, entry.round) for entry in entries}
         return {
             part.operation
-            for flight in flights
-            if flight is not None
             for part in flight
             if not named or (part.entry.key, part.entry.chunk, part.entry.round) in named
         }
 
-    def operations(self) -> Iterator[Operation]:
-        yield from (part.operation for part in self._pushes.parts())
-        yield from (part.operation for part in self._pulls.parts())
+    def operations(self) -> set[Operation]:
+        """Return the operations that have a part here."""
+        blocked = (push for order in self._order.values() for push in order.blocked)
+        groups = self._pushes.parts(), self._pulls.parts(), blocked, self.requests.values()
+        return {part.operation for parts in groups for part in parts}
 
-    def drop_done_pulls(self) -> list[Pull]:
-        """Forget and return the pulls of ended operations."""
-        dropped = self._pulls.drop(lambda part: part.operation.done)
-        for part in dropped:
-            self._unawait(part)
-        return dropped
+    def forget_ended(self) -> None:
+        """Drop the requests and pulls of ended operations. Pushes are dropped only if nobody can take them."""
+        self.requests = {sequence: part for sequence, part in self.requests.items() if not part.operation.done}
+        for pull in self._pulls.drop(lambda pull: pull.operation.done):
+            self._end_pull(pull)
+        for push in self._pushes.drop(lambda push: self.lost is not None):
+            push.operation.release(push)
 
-    def drop_pushes(self) -> list[Push]:
-        """Forget and return all pushes: there is nobody to take them."""
-        return self._pushes.drop(lambda part: True)
-
-    def _unawait(self, part: Pull) -> None:
-        place = part.entry.key, part.entry.chunk
-        if place in self._awaited:
-            self._awaited[place] = [item for item in self._awaited[place] if item[1] is not part]
-            if not self._awaited[place]:
-                del self._awaited[place]
+    def _end_pull(self, pull: Pull) -> None:
+        """Let the pushes go on that waited only for this pull."""
+        key, chunk = pull.entry.key, pull.entry.chunk
+        order = self._order[key, chunk]
+        del order.pulls[pull]
+        while order.blocked and not order.holds(order.blocked[0]):
+            self.queue_push(order.blocked.popleft(), first=chunk + 1)
+        if not order.pulls:
+            del self._order[key, chunk]
 
     def _push_message(self, sequence: int, parts: Sequence[Push]) -> Send:
         message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])

@@ -127,24 +127,21 @@ def _(machine: WorkerMachine) -> None:
 
 @check.register
 def _(session: Session) -> None:
-    for lane in session._lanes:
+    for lane in session._lanes.values():
         check(lane)
     assert all(not operation.done for operation in session._operations)
-    if session._has_ended_parts:
-        return
-    for order in session._order.values():
-        assert order.pulls and all(count > 0 for count in order.pulls.values()), "nothing holds these pushes"
-        assert not order.blocked or order.holds(order.blocked[0]), "a push waits for nothing"
-    pulls = sum(sum(order.pulls.values()) for order in session._order.values())
-    assert pulls == sum(1 for lane in session._lanes for _ in lane._pulls.parts())
 
 
 @check.register
 def _(lane: Lane) -> None:
     for window in (lane._pushes, lane._pulls):
         assert window.bytes == sum(part.size for flight in window.flights.values() for part in flight)
-    under_way = sum(map(len, lane._pulls.flights.values()))
-    assert under_way == sum(len(waiting) for waiting in lane._awaited.values())
+    for order in lane._order.values():
+        assert order.pulls, "nothing holds these pushes"
+        assert not order.blocked or order.holds(order.blocked[0]), "a push waits for nothing"
+    under_way = {pull: sequence for sequence, flight in lane._pulls.flights.items() for pull in flight}
+    ordered = {pull: sequence for order in lane._order.values() for pull, sequence in order.pulls.items()}
+    assert ordered == dict.fromkeys(lane._pulls.parts()) | under_way
 
 
 @check.register

@@ -80,7 +80,7 @@ def run_rounds(make_cluster: MakeCluster, seed: int) -> None:
         cluster.init(key, np.zeros(size, np.float32))
     cluster.run_programs([rounds(cluster, worker, seed, 4) for worker in cluster.workers])
     sessions = [cluster.session(worker.name) for worker in cluster.workers]
-    cluster.run_until(lambda: all(session.idle() for session in sessions), 60.0, "the end of all operations")
+    cluster.run_until(lambda: not any(session._operations for session in sessions), 60.0, "the end of all operations")
 
 
 @pytest.mark.parametrize("seed", range(15))
@@ -240,7 +240,7 @@ def test_credits_bound_what_is_pushed_at_once(make_cluster: MakeCluster) -> None
     push = worker.push("w", np.zeros(64 * 40, np.float32))
 
     def is_done() -> bool:
-        under_way.append(session._lanes[0]._pushes.bytes)
+        under_way.append(session._lanes["server-0"]._pushes.bytes)
         return bool(push.done)
 
     cluster.run_until(is_done)

@@ -10,6 +10,7 @@ import numpy as np
 from kvstore.config import Config
 from kvstore.dist.lane import Lane
 from kvstore.dist.operation import Operation, Pull, Push
+from kvstore.errors import PeerLostError
 from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import ChunkEntry, PushEntry
 from kvstore.network.messages import Pull as PullMessage
@@ -201,19 +202,24 @@ def test_failures_hit_what_they_name() -> None:
 
 def test_pulls_of_ended_operations_are_dropped_and_their_credit_returned() -> None:
     harness = Harness()
-    ended = Operation("ended", 60.0, 4)
-    pushes = [harness.push(key, 1000, operation=ended) for key in "ab"]
-    pulls = [harness.pull(key, 1000, operation=ended) for key in "ab"]
+    released: list[int] = []
+    ended = Operation("ended", 60.0, 4, on_acknowledged=released.append)
+    for key in "ab":
+        harness.push(key, 1000, operation=ended)
+        harness.pull(key, 1000, operation=ended)
     harness.pump()
-    queued = harness.push("c", 1000, operation=ended)
+    harness.push("c", 1000, operation=ended)
     harness.push("d", 2000)
     harness.pull("d", 2000)
     assert harness.pump() == []
     ended.part_done()
     ended.parts = 0
     ended.part_done()
-    assert harness.lane.drop_done_pulls() == pulls
+    harness.lane.forget_ended()
     assert harness.pump() == [["d"]], "the pull; pushes are delivered whatever became of their operation"
-    assert harness.lane.drop_pushes()[-2:] == pushes
-    assert list(harness.lane.operations()) == [harness.operation]
-    assert queued not in harness.lane.drop_pushes()
+    assert released == []
+    harness.lane.lost = PeerLostError("the server was lost")
+    for _ in range(2):
+        harness.lane.forget_ended()
+        assert released == [1000] * 3
+    assert harness.lane.operations() == {harness.operation}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.dist.lane import PAUSE
 from kvstore.dist.operation import UNTIL_DEADLINE, Request
-from kvstore.dist.session import PAUSE
 from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError, ProtocolError
 from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import (
@@ -41,7 +41,7 @@ def test_push_is_done_when_acknowledged() -> None:
     harness.receive("server-1", Ack(sequences=[2]))
     assert harness.error("push") is None
     assert harness.released == [8, 8]
-    assert harness.session.idle()
+    assert not harness.session._operations
 
 
 def test_pull_fills_its_target() -> None:
@@ -264,7 +264,7 @@ def test_deadline_names_who_has_not_answered_and_why() -> None:
         "message: message of job 'x', this is job 'y' (KVSTORE_TIMEOUT sets the limit; `kvstore-server status` shows "
         "who is in)"
     )
-    assert harness.session.idle()
+    assert not harness.session._operations
 
 
 def test_lost_server_ends_what_waits_for_it_now_and_later() -> None:
