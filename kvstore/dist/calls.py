@@ -105,19 +105,20 @@ class CallLock:
             self._calls.acquire()
 
 
-@contextlib.contextmanager
-def lending() -> Iterator[list[Handle]]:
-    """Where an asynchronous call is made: Ctrl-C is raised once it is complete, and its handle, which nobody gets then,
-    has given the caller's memory back.
+def lending(start: Callable[[], Handle]) -> Handle:
+    """Start an asynchronous call, to which the caller lends its memory. Ctrl-C is raised only after `start`.
+
+    Nobody gets the handle then, so the call is given up, and the memory is the caller's again.
     """
-    lent: list[Handle] = []
+    handle = None
     try:
         with held():
-            yield lent
+            handle = start()
     except BaseException:
-        for handle in lent:
+        if handle is not None:
             handle.give_up()
         raise
+    return handle
 
 
 class Calls:
@@ -143,55 +144,20 @@ class Calls:
         """What nobody has waited for yet; True: its error surfaces later, False: in its own `wait`."""
         self._at_exit = AtExit(self._close_at_exit)
 
-    def begin(
-        self,
-        what: str,
-        parts: int,
-        finish: Callable[[], Any] | None = None,
-        failed: Callable[[KVStoreError], None] | None = None,
-    ) -> tuple[Operation, Handle]:
-        """Make an operation of `parts` parts, and the handle that ends with it, with what `finish` returns.
-
-        `failed`: called with the error that ends it, before anybody who waits hears of it.
-        """
-        handle = Handle(what)
+    def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
+        """Make an `Operation` of so many parts and with these callbacks, which has `longer` seconds more than usual."""
         now = time.monotonic()
-        operation = Operation(what, now + self._config.timeout, parts, started=now)
+        deadline = now + self._config.timeout + longer
+        operation = Operation(what, deadline, parts, started=now, on_acknowledged=self._budget.give, **callbacks)
+        text = f"{what} was interrupted; what it pushed is delivered"
+        operation.handle.interrupted = lambda: self._give_up(operation, KVStoreError(text))
+        return operation
 
-        def on_done(done: Operation) -> None:
-            try:
-                if done.error is not None:
-                    if failed is not None:
-                        failed(done.error)
-                    handle.fail(done.error)
-                else:
-                    handle.resolve(finish() if finish else None)
-            except Exception as error:  # of writing into the caller's arrays: it surfaces where the caller waits
-                handle.fail(error)
-
-        operation.handle = handle
-        handle.interrupted = lambda: self._give_up(
-            operation, KVStoreError(f"{what} was interrupted; what it pushed is delivered")
-        )
-        operation.on_done = on_done
-        operation.on_acknowledged = self._budget.give
-        if parts == 0:
-            operation.part_done()
-        return operation, handle
-
-    def start(
-        self,
-        what: str,
-        parts: Sequence[Part],
-        finish: Callable[[], Any] | None = None,
-        failed: Callable[[KVStoreError], None] | None = None,
-        longer: float = 0.0,
-    ) -> Handle:
-        """Submit an operation of these parts, with `longer` seconds more than usual; see `begin`."""
-        operation, handle = self.begin(what, len(parts), finish, failed)
-        operation.deadline += longer
+    def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
+        """Begin an operation and submit all its parts."""
+        operation = self.begin(what, len(parts), longer, **callbacks)
         self._thread.submit(operation, parts)
-        return handle
+        return operation.handle
 
     def check_room(self) -> None:
         """Wait until a push may begin: before anything is encoded, so that giving up changes nothing.
@@ -239,8 +205,7 @@ class Calls:
     def _give_up(self, operation: Operation, error: KVStoreError) -> None:
         """End an operation that its caller does not wait for any more; return once its memory may change again."""
         self._thread.give_up(operation, error)
-        if operation.handle is not None:
-            operation.handle.join(GRACE)
+        operation.handle.join(GRACE)
 
     def _wait_for(self, size: int, deadline: float, otherwise: str) -> KVStoreError | None:
         try:

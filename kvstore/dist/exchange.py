@@ -76,7 +76,7 @@ def push_parts(
                 if trace is not None:
                     trace.add(ENCODE, key.key, key.round, started)
                 batch.append(_push(key, chunk, priority))
-                if destinations is not None:
+                if destinations:
                     pushed = key.chunks if chunk.whole else (chunk.index,)
                     batch += [_pull(destinations[position], index, priority) for index in pushed]
                 batch_bytes += chunk.raw_nbytes
@@ -84,7 +84,7 @@ def push_parts(
                     yield batch
                     batch, batch_bytes = [], 0
                 started = time.perf_counter()
-            if destinations is not None:
+            if destinations:
                 key.asked = key.round
     except GeneratorExit:  # whoever takes the batches has failed
         raise
@@ -147,43 +147,10 @@ def _pull(destination: Destination, chunk: int, priority: int) -> Pull:
     )
 
 
-# --- what happens when an operation ends ------------------------------------------------------------------------------
-
-
-def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Callable[[], Any]:
-    """Return what a finished pull calls: it fills the outs and returns the call's result in the form of its `names`."""
-
-    def finish() -> Any:
-        results = [destination.finish() for destination in destinations]
-        for destination in destinations:
-            destination.key.counters.pulls += 1
-        if out is not None and all(destination.outs for destination in destinations):
-            return out
-        return mirrored(names, results)
-
-    return finish
-
-
-def void_rounds_heard(rounds: Sequence[tuple[DistKey, int]]) -> Callable[[KVStoreError], None]:
-    """Return what a failed pull of these rounds calls: it notes that this worker was told of a void round."""
-
-    def failed(error: KVStoreError) -> None:
-        if error.round is not None:
-            for key, number in rounds:
-                key.heard = max(key.heard, number)
-                key.void = True
-
-    return failed
-
-
-def waits_counted(keys: Sequence[DistKey]) -> Callable[[float], None]:
-    """Return what counts the seconds that callers wait for these keys, not those that an operation takes meanwhile."""
-
-    def waited(seconds: float) -> None:
-        for key in keys:
-            key.counters.wait_seconds += seconds / len(keys)
-
-    return waited
+def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Any:
+    """Fill the outs of a finished pull, and return the call's result in the form of its `names`."""
+    results = [destination.finish() for destination in destinations]
+    return mirrored(names, results) if out is None else out
 
 
 # --- codecs that encode a whole key need all of its chunks on one server ----------------------------------------------
@@ -226,39 +193,71 @@ def _spread(key: DistKey, codec: str) -> ConfigError:
     )
 
 
-# --- a push that is completed or made void ----------------------------------------------------------------------------
+# --- pulls, and pushes that are completed or made void ----------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class _BegunPush:
     """A push that is being made, of these rounds. `error`: why it does not come, where that is known."""
 
-    rounds: Sequence[tuple[DistKey, int]]
+    rounds: dict[DistKey, int]
     priority: int
     error: KVStoreError | None = None
 
 
 class Rounds:
-    """The rounds of the push that is being made. For one thread at a time.
+    """Starts pushes and pulls. Only one thread pushes at a time.
 
-    An exception may come anywhere, also twice: what has to be done is written down first, in one step, and doing it
-    again does no harm.
+    An exception may come anywhere in a push, also twice. So what has to be done then is written down first, in one
+    step, and doing it again does no harm.
     """
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Calls, trace: Trace | None) -> None:
         self._calls = calls
+        self._trace = trace
         self._begun: _BegunPush | None = None
 
-    def feed(
-        self, operation: Operation, keys: Sequence[DistKey], priority: int, batches: Iterable[Sequence[Part]]
-    ) -> None:
+    def pull(self, destinations: Sequence[Destination], priority: int, finish: Callable[[], Any]) -> Handle:
+        parts = pull_parts(destinations, priority)
+        rounds = {destination.key: destination.key.round for destination in destinations}
+        operation = self._begin("pull", rounds, len(parts), finish)
+        self._calls.feed(operation, [parts])
+        return operation.handle
+
+    def push(
+        self,
+        pushes: Sequence[tuple[DistKey, Prepared]],
+        destinations: Sequence[Destination],
+        priority: int,
+        finish: Callable[[], Any],
+    ) -> Handle:
         """Submit the next round of keys as it is encoded; if that fails, the round is void where chunks are missing."""
-        self._begun = _BegunPush([(key, key.round + 1) for key in keys], priority)
+        rounds = {key: prepared.round for key, prepared in pushes}
+        parts = sum(prepared.parts for _, prepared in pushes) + sum(len(pulled.key.chunks) for pulled in destinations)
+        operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
+        batches = push_parts(pushes, destinations, priority, self._trace)
+        self._begun = _BegunPush(rounds, priority)
         try:
             self._calls.feed(operation, self._until_all_are_taken(batches))
         except BaseException:
             self.make_up()
             raise
+        return operation.handle
+
+    def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
+        def note_void_round(error: KVStoreError) -> None:
+            if error.round is not None:
+                for key, number in rounds.items():
+                    key.heard = max(key.heard, number)
+                    key.void = True
+
+        def count_wait(seconds: float) -> None:  # only those in which the caller waits, not all that the call takes
+            for key in rounds:
+                key.counters.wait_seconds += seconds / len(rounds)
+
+        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=note_void_round)
+        operation.handle.on_waited = count_wait
+        return operation
 
     def _until_all_are_taken(self, batches: Iterable[Sequence[Part]]) -> Iterator[Sequence[Part]]:
         yield from batches
@@ -277,7 +276,7 @@ class Rounds:
 
     def leave_out(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
         """Make the next round of `keys` void for this reason, without waiting for the servers to have it."""
-        self._begun = _BegunPush([(key, key.round + 1) for key in keys], priority, error)
+        self._begun = _BegunPush({key: key.round + 1 for key in keys}, priority, error)
         return self.make_up()
 
     def make_up(self) -> Handle | None:
@@ -285,9 +284,9 @@ class Rounds:
         begun = self._begun
         if begun is None or not begun.rounds:
             return None
-        for key, number in begun.rounds:
+        for key, number in begun.rounds.items():
             key.round = key.heard = number
-        keys = [key for key, _ in begun.rounds]
+        keys = list(begun.rounds)
         parts = refusals(keys, begun.priority, begun.error or _failed(keys))
         handle = self._calls.start("the rest of a push that failed", parts)
         self._begun = None

@@ -172,6 +172,7 @@ class Destination:
     def finish(self) -> Any:
         """All chunks are in: fill and return the outs; without any, return a new array like the one given to `init`."""
         key = self.key
+        key.counters.pulls += 1
         if self._direct is None:
             for out in self.outs:
                 write_into(out, self.flat, key.key)

@@ -30,8 +30,8 @@ UNTIL_DEADLINE = math.inf
 class Operation:
     """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
 
-    It belongs to the worker's thread from the first part that is handed over until `on_done` is called. So does the
-    caller's memory where pulled values go.
+    It belongs to the worker's thread from the first part that is handed over until it is done. So does the caller's
+    memory where pulled values go. The caller waits for its `handle`.
     """
 
     what: str
@@ -41,40 +41,44 @@ class Operation:
     done: bool = False
     """Nothing is waited for any more, and nothing is written to the caller's memory."""
     started: float = 0.0
-    on_done: Callable[[Operation], None] | None = None
-    on_acknowledged: Callable[[int], None] | None = None
-    """Called with the size in bytes of each pushed chunk that the server has, or that is given up."""
+    finish: Callable[[], Any] = lambda: None
+    """Makes the result once all parts are done."""
+    failed: Callable[[KVStoreError], None] = lambda error: None
+    """Hears of the error that ends the operation, before the caller does."""
+    on_acknowledged: Callable[[int], None] = lambda size: None
+    """Hears the size in bytes of each pushed chunk that the server has, or that is given up."""
 
-    handle: Handle | None = None
-    """What its caller waits for."""
+    def __post_init__(self) -> None:
+        self.handle = Handle(self.what)
+        if not self.parts:
+            self.part_done()
 
     def fail(self, error: KVStoreError) -> None:
         """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""
         if not self.done:
-            self.error = error
-            self._end()
+            self.done, self.error = True, error
+            self.failed(error)
+            self.handle.fail(error)
 
     def part_done(self) -> None:
         self.parts -= 1
         if self.parts <= 0 and not self.done:
-            self._end()
+            self.done = True
+            try:
+                self.handle.resolve(self.finish())
+            except Exception as error:  # of writing into the caller's arrays: it surfaces where the caller waits
+                self.handle.fail(error)
 
     def release(self, *parts: Part) -> None:
         """Give back the room that pushes took: the server has them, or they will never be sent."""
-        if self.on_acknowledged is not None:
-            for part in parts:
-                if isinstance(part, Push):
-                    self.on_acknowledged(part.size)
+        for part in parts:
+            if isinstance(part, Push):
+                self.on_acknowledged(part.size)
 
     def refuse(self, parts: Iterable[Part], error: KVStoreError) -> None:
-        """End, where no thread works for it, before these parts were taken."""
+        """End with an error because no thread is there to take these parts."""
         self.fail(error)
         self.release(*parts)
-
-    def _end(self) -> None:
-        self.done = True
-        if self.on_done is not None:
-            self.on_done(self)
 
 
 @dataclass(eq=False, slots=True)

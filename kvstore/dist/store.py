@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from os import PathLike
 from typing import Any
 
@@ -19,16 +20,7 @@ from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.dist.assign import Assigner
 from kvstore.dist.calls import CallLock, Calls, lending
-from kvstore.dist.exchange import (
-    Rounds,
-    check_placement,
-    check_whole,
-    pull_parts,
-    push_parts,
-    result_of_pull,
-    void_rounds_heard,
-    waits_counted,
-)
+from kvstore.dist.exchange import Rounds, check_placement, check_whole, result_of_pull
 from kvstore.dist.key import Destination, DistKey, avoid_overlap, collect, listed
 from kvstore.dist.report import Reporter
 from kvstore.dist.saving.checkpoint import DistState, check_servers
@@ -79,7 +71,7 @@ class DistStore(KVStore):
         self._thread = WorkerThread(config)
         self._thread.start()
         self._calls = Calls(config, self._thread, self._lock.let_pass)
-        self._rounds = Rounds(self._calls)
+        self._rounds = Rounds(self._calls, self._thread.trace)
         self._settings = JobSettings(self._calls, self.rank, config.num_servers, self.replaces)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._earlier_rounds = 0
@@ -160,7 +152,7 @@ class DistStore(KVStore):
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         with held():
-            self._calls.leave_behind(self._exchange("push", key, value, None, priority, pull=False))
+            self._push(key, value, priority, deferred=True)
 
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
         with held():
@@ -190,16 +182,13 @@ class DistStore(KVStore):
             set_values(self._calls, list(zip(keys, (array for _, array in pairs), strict=True)), self.rank)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
-        with lending() as lent:
-            lent.append(handle := self._exchange("push", key, value, None, priority, pull=False))
-            self._calls.leave_behind(handle, deferred=False)
-        return handle
+        return lending(lambda: self._push(key, value, priority))
+
+    def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
+        return lending(lambda: self._pull(key, outs_in(key, out), priority))
 
     def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
-        with lending() as lent:
-            lent.append(handle := self._exchange("pushpull", key, value, out, priority, pull=True))
-            self._calls.leave_behind(handle, deferred=False)
-        return handle
+        return lending(lambda: self._push(key, value, priority, pull=True, out=out))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
         """Make the next round of these keys void on all ranks, whose pulls raise what this returns."""
@@ -211,27 +200,19 @@ class DistStore(KVStore):
             self._rounds.leave_out(keys, 0, error)
         return error
 
-    def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
-        with lending() as lent:
-            lent.append(handle := self._pull(key, outs_in(key, out), priority))
-        return handle
-
     def _pull(self, names: Keys, out: Array, priority: int) -> Handle:
         outs, priority = pair_outs(names, out, "pull"), check_priority(priority)
         with self._opened(alone=False):
             self._calls.raise_deferred()
             keys = known(self._keys, (name for name, _ in outs), "pull", self.rank)
             destinations = _destinations(keys, outs)
-            handle = self._calls.start(
-                f"pull of {listed(keys)}",
-                pull_parts(destinations, priority),
-                finish=result_of_pull(names, out, destinations),
-                failed=void_rounds_heard([(key, key.round) for key in keys]),
-            )
-            handle.on_waited = waits_counted(keys)
-        return handle
+            return self._rounds.pull(destinations, priority, partial(result_of_pull, names, out, destinations))
 
-    def _exchange(self, what: str, names: Keys, value: Array, out: Array, priority: int, *, pull: bool) -> Handle:
+    def _push(
+        self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
+    ) -> Handle:
+        """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
+        what = "pushpull" if pull else "push"
         self._tell_of_change()
         pairs = pair_values(names, value, what)
         outs, priority = pair_outs(names, out, what) if pull else [], check_priority(priority)
@@ -242,7 +223,7 @@ class DistStore(KVStore):
             for key, (_, arrays) in zip(keys, pairs, strict=True):
                 for array in arrays:
                     key.check(array, f"the value to {what}")
-            destinations = _destinations(keys, outs) if pull else None
+            destinations = _destinations(keys, outs) if pull else []
             if not self._sync:
                 self._settings.check_optimizer(what)
             self._calls.check_room()
@@ -250,17 +231,11 @@ class DistStore(KVStore):
                 self._resumption.check_complete(keys)
             self._snapshots.before_push(keys, self._keys, self.user_state)
             prepared = self._prepared(keys, [arrays for _, arrays in pairs], priority)
-            if destinations is not None:
+            if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
-            operation, handle = self._calls.begin(
-                f"{what} of {listed(keys)}",
-                sum(gradient.parts for gradient in prepared) + (sum(len(key.chunks) for key in keys) if pull else 0),
-                finish=result_of_pull(names, out, destinations) if destinations is not None else None,
-                failed=void_rounds_heard([(key, key.round + 1) for key in keys]),
-            )
-            handle.on_waited = waits_counted(keys)
-            pushes = list(zip(keys, prepared, strict=True))
-            self._rounds.feed(operation, keys, priority, push_parts(pushes, destinations, priority, self._thread.trace))
+            finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
+            handle = self._rounds.push(list(zip(keys, prepared, strict=True)), destinations, priority, finish)
+        self._calls.leave_behind(handle, deferred)
         return handle
 
     def _prepared(self, keys: Sequence[DistKey], values: Sequence[Sequence[Any]], priority: int) -> list[Prepared]:

@@ -308,9 +308,7 @@ class Cluster:
             worker.ended = True
             return
         clock = self.simulator.clock
-        operation.on_done = lambda _: clock.after(0.0, self._go_on, worker, program)
-        if operation.done:
-            operation.on_done(operation)
+        operation.handle.add_done_callback(lambda _: clock.after(0.0, self._go_on, worker, program))
 
 
 @pytest.fixture

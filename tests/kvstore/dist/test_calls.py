@@ -50,7 +50,8 @@ def request() -> Request:
 
 
 def test_an_operation_ends_its_handle(calls: Calls) -> None:
-    operation, handle = calls.begin("pull", 2, lambda: "done")
+    operation = calls.begin("pull", 2, finish=lambda: "done")
+    handle = operation.handle
     operation.part_done()
     assert not handle.done()
     operation.part_done()
@@ -61,18 +62,20 @@ def test_errors_of_finishing_surface_where_the_caller_waits(calls: Calls) -> Non
     def finish() -> None:
         raise ValueError("no such memory")
 
-    operation, handle = calls.begin("pull", 1, finish)
+    operation = calls.begin("pull", 1, finish=finish)
+    handle = operation.handle
     operation.part_done()
     with pytest.raises(ValueError, match="no such memory"):
         handle.wait(0)
 
 
 def test_no_parts_are_done_at_once(calls: Calls) -> None:
-    assert calls.begin("push", 0)[1].done()
+    assert calls.begin("push", 0).handle.done()
 
 
 def test_deferred_errors_are_raised_once(calls: Calls) -> None:
-    operation, handle = calls.begin("push", 1)
+    operation = calls.begin("push", 1)
+    handle = operation.handle
     calls.leave_behind(handle)
     calls.raise_deferred()
     operation.fail(ServerError("refused", key="w"))
@@ -82,8 +85,10 @@ def test_deferred_errors_are_raised_once(calls: Calls) -> None:
 
 
 def test_flush_waits_for_all_and_raises_the_error(calls: Calls) -> None:
-    good, first = calls.begin("push", 1)
-    bad, second = calls.begin("push", 1)
+    good = calls.begin("push", 1)
+    first = good.handle
+    bad = calls.begin("push", 1)
+    second = bad.handle
     calls.leave_behind(first)
     calls.leave_behind(second)
     bad.fail(ServerError("lost"))
@@ -96,7 +101,8 @@ def test_flush_waits_for_all_and_raises_the_error(calls: Calls) -> None:
 
 
 def test_flush_waits_for_asynchronous_pushes_but_leaves_their_errors_to_their_handles(calls: Calls) -> None:
-    operation, handle = calls.begin("push_async", 1)
+    operation = calls.begin("push_async", 1)
+    handle = operation.handle
     calls.leave_behind(handle, deferred=False)
     with pytest.raises(OperationTimeoutError):
         calls.flush()
@@ -109,7 +115,8 @@ def test_flush_waits_for_asynchronous_pushes_but_leaves_their_errors_to_their_ha
 def test_errors_that_nobody_heard_of_are_logged_at_exit(calls: Calls, caplog: pytest.LogCaptureFixture) -> None:
     """The last pushes failed, and the program ended as if all had gone well."""
     for text in ("disk full", "refused"):
-        operation, handle = calls.begin(f"push of {text}", 1)
+        operation = calls.begin(f"push of {text}", 1)
+        handle = operation.handle
         calls.leave_behind(handle)
         operation.fail(ServerError(text))
     calls._close_at_exit(failed=False)
@@ -119,7 +126,8 @@ def test_errors_that_nobody_heard_of_are_logged_at_exit(calls: Calls, caplog: py
 
 def test_failed_pushes_do_not_pile_up(calls: Calls) -> None:
     for _ in range(100):
-        operation, handle = calls.begin("push", 1)
+        operation = calls.begin("push", 1)
+        handle = operation.handle
         calls.leave_behind(handle)
         operation.fail(ServerError("refused"))
     assert len(calls._background) <= 20
@@ -127,10 +135,11 @@ def test_failed_pushes_do_not_pile_up(calls: Calls) -> None:
 
 def test_unacknowledged_bytes_are_bounded(calls: Calls, recorder: Recorder) -> None:
     part: Any = Push(0, PushEntry("w", 0, 1, "none"), b"x" * 1000)
-    first, _ = calls.begin("push", 1)
+    first = calls.begin("push", 1)
     calls.feed(first, [[part]])
     calls.check_room()  # 24 bytes are free
-    second, handle = calls.begin("push", 3)
+    second = calls.begin("push", 3)
+    handle = second.handle
     with pytest.raises(OperationTimeoutError, match="KVSTORE_QUEUE_BYTES"):
         calls.feed(second, [[part], [part, part]])
     with pytest.raises(OperationTimeoutError):
@@ -140,7 +149,6 @@ def test_unacknowledged_bytes_are_bounded(calls: Calls, recorder: Recorder) -> N
     )
     with pytest.raises(OperationTimeoutError, match="4000 bytes"):
         calls.check_room()
-    assert first.on_acknowledged is not None
     for _ in range(4):
         first.on_acknowledged(1000)
     calls.check_room()

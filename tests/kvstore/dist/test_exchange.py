@@ -105,7 +105,7 @@ def test_results_take_the_form_of_the_call() -> None:
         destinations = [Destination(key, arrays) for key, arrays in zip(keys, outs, strict=True)]
         for destination in destinations:
             destination.flat[:] = 4
-        return result_of_pull(named, out_given, destinations)()
+        return result_of_pull(named, out_given, destinations)
 
     assert results("a", None, [[]]).tolist() == [4.0, 4.0]
     assert [value.tolist() for value in results(["a", "b"], None, [[], []])] == [[4.0, 4.0]] * 2

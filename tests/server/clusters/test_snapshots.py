@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.dist.operation import Operation
 from kvstore.dist.saving.snapshots import Snapshots
 from kvstore.errors import KVStoreError
 from kvstore.terms import Role
@@ -31,25 +30,14 @@ class Calls:
         self.errors: list[KVStoreError] = []
 
     def start(self, what: str, requests: Any, failed: Any = lambda error: None, longer: float = 0.0) -> Any:
-        def on_done(done: Operation) -> None:
-            if done.error is not None:
-                self.errors.append(done.error)
-                failed(done.error)
+        def note(error: KVStoreError) -> None:
+            self.errors.append(error)
+            failed(error)
 
         operation = self._worker.submit(what, requests)
-        operation.on_done = on_done
+        operation.failed = note
         operation.deadline += longer
-        return Ended(operation)
-
-
-class Ended:
-    """A handle, as far as `Snapshots` needs one."""
-
-    def __init__(self, operation: Any) -> None:
-        self._operation = operation
-
-    def done(self) -> bool:
-        return bool(self._operation.done)
+        return operation.handle
 
 
 def gradient(rank: int, step: int) -> Any:

@@ -12,7 +12,7 @@ from kvstore.network.messages import AskStatus, Barrier, Beat, ChunkEntry, Messa
 
 def test_it_ends_once_with_the_first_error() -> None:
     ended: list[KVStoreError | None] = []
-    operation = Operation("push", 10.0, 2, on_done=lambda done: ended.append(done.error))
+    operation = Operation("push", 10.0, 2, failed=ended.append)
     operation.part_done()
     assert not operation.done
     first = ServerError("first")

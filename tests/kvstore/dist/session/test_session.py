@@ -350,7 +350,7 @@ def test_a_caller_that_gives_up_hears_of_it_at_once() -> None:
     harness = Harness()
     harness.submit("push", push("b", 1), more=5)
     operation, told = harness.operations["push"], list[KVStoreError | None]()
-    operation.on_done = lambda done: told.append(done.error)
+    operation.failed = told.append
     harness.session.fail(operation, LOST)
     assert told == [LOST]
     harness.receive("server-0", Ack(sequences=[1]))
