@@ -15,7 +15,7 @@ of all answers, until the servers agree.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec import structs
@@ -47,27 +47,25 @@ class Assigner:
         self._message_bytes = config.message_bytes
         self._placement = Placement(config.num_servers)
 
-    def assign(self, keys: Sequence[DistKey], values: Sequence[Any]) -> None:
-        """Return once the servers have rank 0's values of the keys, and these know where they lie.
-
-        Args:
-            values: one array per key; only rank 0's are used.
-        """
+    def assign(self, values: Mapping[DistKey, Any]) -> None:
+        """Return once the servers have rank 0's values of the keys, and the keys know where they lie."""
         if self._rank == 0 and self.entered:
-            self._give(keys, values)
+            self._give(values)
         else:
-            self._declare(keys)
+            self._declare(list(values))
 
-    def enter(self, keys: Sequence[DistKey]) -> None:
-        """Take part in the rounds of keys from now on, in the place of a lost worker.
+    def enter(self, keys: Collection[DistKey]) -> None:
+        """Take part in the rounds of keys from now on, if this worker came in the place of a lost one.
 
         Keys that are pushed equally often are at the same round, or at two that follow each other: all go on with the
         later one, so that the newcomer and the others push them in the same steps.
         """
+        if self.entered:
+            return
         agreed = False
         while not agreed:
             asked = [key.round for key in keys]
-            self._declare(keys, enters=True)
+            self._declare(list(keys), enters=True)
             latest = max(key.round for key in keys)
             for key in keys:
                 if key.round == latest - 1 and key.round:  # others are never pushed
@@ -77,12 +75,13 @@ class Assigner:
             key.entered = True
         self.entered = True
 
-    def _give(self, keys: Sequence[DistKey], values: Sequence[Any]) -> None:
-        flats = [host_view(value, key.key).reshape(-1) for key, value in zip(keys, values, strict=True)]
+    def _give(self, values: Mapping[DistKey, Any]) -> None:
+        keys = list(values)
+        flats = [(key, host_view(value, key.key).reshape(-1)) for key, value in values.items()]
         for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
             key.first = self._placement.place(key.key, key.held_together)
         what = f"value of {listed(keys)}"
-        self._calls.run_in_waves(what, assignments(zip(keys, flats, strict=True), self._message_bytes))
+        self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
         self._calls.run(what, declarations(keys, self._life, defines=True))
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:

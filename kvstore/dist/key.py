@@ -20,7 +20,7 @@ from kvstore.errors import ProtocolError, UnknownNameError
 from kvstore.network.messages import ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key, OnStale
-from kvstore.values.arrays import Template, check_match, flattened, like, memory_of, sum_in_order, write_into
+from kvstore.values.arrays import Template, flattened, like, memory_of, sum_in_order, write_into
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType, NDArray
@@ -130,10 +130,6 @@ class DistKey:
         """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
         told = max(self.heard, min(self.asked, self.round - 1))  # a pull that failed otherwise did not tell
         return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, max(told, 0))
-
-    def check(self, array: Any, what: str) -> None:
-        """Raise ArrayError unless `array` has the key's shape and dtype."""
-        check_match(self.template, array, self.key, what)
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
         """Return the flat sum of the arrays of several devices, in their order and the key's dtype.

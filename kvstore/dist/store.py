@@ -24,20 +24,12 @@ from kvstore.dist.exchange import Rounds, check_placement, check_whole, result_o
 from kvstore.dist.key import Destination, DistKey, avoid_overlap, collect, listed
 from kvstore.dist.report import Reporter
 from kvstore.dist.saving.checkpoint import DistState, check_servers
-from kvstore.dist.saving.chunk_states import set_values
+from kvstore.dist.saving.chunk_states import write_key
 from kvstore.dist.saving.resume import Resumption
 from kvstore.dist.saving.snapshots import Snapshots
 from kvstore.dist.settings import JobSettings
 from kvstore.dist.worker import WorkerThread
-from kvstore.errors import (
-    ConfigError,
-    KeyExistsError,
-    KVStoreError,
-    NonFiniteError,
-    NotSupportedError,
-    PeerLeftError,
-    PeerLostError,
-)
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError, PeerLeftError, PeerLostError
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
 from kvstore.machines.machine import SCHEDULER, server_address
@@ -46,9 +38,10 @@ from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key, Role
-from kvstore.values.arrays import check_outs, describe
-from kvstore.values.keys import check_priority, known, outs_in, pair_outs, pair_values, single_values
+from kvstore.values.arrays import check_outs, describe, host_view
+from kvstore.values.keys import KeyTable, check_priority, known, outs_in, pair_outs, pair_values, single_values
 from kvstore.values.snapshot import resumed
+from kvstore.values.state import VALUE
 
 
 class DistStore(KVStore):
@@ -66,10 +59,10 @@ class DistStore(KVStore):
         self._on_device = "_device_" in name
         self._average = average
         self._lock = CallLock()
-        self._keys: dict[Key, DistKey] = {}
         self._process = os.getpid()
         self._thread = WorkerThread(config)
         self._thread.start()
+        self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._settings = JobSettings(self._calls, self.rank, config.num_servers, self.replaces)
@@ -141,14 +134,8 @@ class DistStore(KVStore):
     # --- values ---------------------------------------------------------------------------------------------------
 
     def init(self, key: Keys, value: Array = None) -> None:
-        pairs = single_values(key, value, "init")
         with self._opened():
-            for name, _ in pairs:
-                if name in self._keys:
-                    raise KeyExistsError(
-                        f"key {name!r} is already initialised and keeps its value; overwrite it by broadcast", key=name
-                    )
-            self._assign([self._new_key(name, array) for name, array in pairs], [array for _, array in pairs])
+            self._assign({self._new_key(name, array): array for name, array in self._keys.new_values(key, value)})
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         with held():
@@ -167,19 +154,19 @@ class DistStore(KVStore):
         outs, priority = pair_outs(key, out, "broadcast"), check_priority(priority)
         with self._opened():
             self._calls.flush()
-            keys = [self._redefined(name, array) for name, array in pairs]
-            _destinations(keys, outs)
+            values = {self._new_key(name, array): array for name, array in pairs}
+            check_outs(outs, {new.key: new.template for new in values})
             # All ranks wait here for each other: none may see the new value before its own call.
             self._settings.agree("broadcast", json.dumps(sorted((name for name, _ in pairs), key=repr)))
-            self._assign(keys, [array for _, array in pairs])
+            self._assign(values)
         return self._calls.wait(self._pull(key, out, priority))
 
     def set_value(self, key: Keys, value: Array = None) -> None:
-        pairs = single_values(key, value, "set_value")
+        pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         with self._opened():
             self._calls.flush()
-            keys = known(self._keys, (name for name, _ in pairs), "set_value", self.rank)
-            set_values(self._calls, list(zip(keys, (array for _, array in pairs), strict=True)), self.rank)
+            for target, (array,) in self._keys.with_values(pairs, "set_value"):
+                write_key(self._calls, target, {VALUE: host_view(array, target.key, target.dtype)}, step=None)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         return lending(lambda: self._push(key, value, priority))
@@ -193,7 +180,8 @@ class DistStore(KVStore):
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
         """Make the next round of these keys void on all ranks, whose pulls raise what this returns."""
         with self._opened():
-            keys = self._pushed(names, "leave_out")
+            keys = known(self._keys, names, "leave_out", self.rank)
+            self._assigner.enter(self._keys.values())
             number = keys[0].round + 1
             text = f"rank {self.rank} {reason}: round {number} of {listed(keys)} is void on all ranks"
             error = KVStoreError(f"{text}: go on with the next step", key=names[0], rank=self.rank, round=number)
@@ -201,11 +189,10 @@ class DistStore(KVStore):
         return error
 
     def _pull(self, names: Keys, out: Array, priority: int) -> Handle:
-        outs, priority = pair_outs(names, out, "pull"), check_priority(priority)
+        priority = check_priority(priority)
         with self._opened(alone=False):
             self._calls.raise_deferred()
-            keys = known(self._keys, (name for name, _ in outs), "pull", self.rank)
-            destinations = _destinations(keys, outs)
+            destinations = [Destination(*pair) for pair in self._keys.with_outs(names, out, "pull")]
             return self._rounds.pull(destinations, priority, partial(result_of_pull, names, out, destinations))
 
     def _push(
@@ -214,23 +201,21 @@ class DistStore(KVStore):
         """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
         what = "pushpull" if pull else "push"
         self._tell_of_change()
-        pairs = pair_values(names, value, what)
-        outs, priority = pair_outs(names, out, what) if pull else [], check_priority(priority)
+        priority = check_priority(priority)
         with self._opened():
             if pull:
                 self._calls.raise_deferred()
-            keys = self._pushed([name for name, _ in pairs], what)
-            for key, (_, arrays) in zip(keys, pairs, strict=True):
-                for array in arrays:
-                    key.check(array, f"the value to {what}")
-            destinations = _destinations(keys, outs) if pull else []
+            gradients = self._keys.with_values(pair_values(names, value, what), what)
+            destinations = [Destination(*pair) for pair in self._keys.with_outs(names, out, what)] if pull else []
+            keys = [key for key, _ in gradients]
+            self._assigner.enter(self._keys.values())
             if not self._sync:
                 self._settings.check_optimizer(what)
             self._calls.check_room()
             if self._resumption is not None:
                 self._resumption.check_complete(keys)
             self._snapshots.before_push(keys, self._keys, self.user_state)
-            prepared = self._prepared(keys, [arrays for _, arrays in pairs], priority)
+            prepared = self._prepared(keys, [arrays for _, arrays in gradients], priority)
             if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
@@ -330,27 +315,21 @@ class DistStore(KVStore):
 
     def save(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._wait_for_all_ranks()
-            self._state().save(path)
+            self._state_at_rest().save(path)
             self._wait_for_all_ranks()
 
     def load(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._wait_for_all_ranks()
-            self._state().load(path)
-            self._settings.learn_optimizer()
+            self._state_at_rest().load(path)
 
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
         with self._opened():
-            self._wait_for_all_ranks()
-            self._state().save_optimizer(path, dump_optimizer)
+            self._state_at_rest().save_optimizer(path, dump_optimizer)
             self._wait_for_all_ranks()
 
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._wait_for_all_ranks()
-            self._state().load(path, values=False)
-            self._settings.learn_optimizer()
+            self._state_at_rest().load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
         """For bindings: let snapshots keep the bytes that `copy` returns; return those that a resumed job has, or None.
@@ -377,20 +356,20 @@ class DistStore(KVStore):
 
     # --- shared ---------------------------------------------------------------------------------------------------
 
-    def _assign(self, keys: Sequence[DistKey], values: Sequence[Any]) -> None:
+    def _assign(self, values: dict[DistKey, Any]) -> None:
         """Give keys their values; those that a resumed job makes for the first time go on as they were."""
-        new = [key for key in keys if key.key not in self._keys]
+        new = [key for key in values if key.key not in self._keys]
         if new and self.replaces and self._assigner.entered:
             raise ConfigError(
                 f"rank {self.rank} took the place of a lost worker, so it cannot know whether the job has key "
                 f"{new[0].key!r}: let the script make all keys before its first push", key=new[0].key, rank=self.rank,
             )  # fmt: skip
-        initial = {key.key: value for key, value in zip(keys, values, strict=True)}
-        initial |= {} if self._resumption is None else self._resumption.values(new)
-        self._assigner.assign(keys, [initial[key.key] for key in keys])
-        self._keys.update((key.key, key) for key in keys)
         if self._resumption is not None:
-            self._resumption.restore(new, initial)
+            values |= self._resumption.values(new)
+        self._assigner.assign(values)
+        self._keys.update((key.key, key) for key in values)
+        if self._resumption is not None:
+            self._resumption.restore({key: values[key] for key in new})
 
     @contextlib.contextmanager
     def _opened(self, alone: bool = True) -> Iterator[None]:
@@ -401,13 +380,6 @@ class DistStore(KVStore):
             if free:
                 self._rounds.make_up()
             yield
-
-    def _pushed(self, names: Sequence[Key], what: str) -> list[DistKey]:
-        """The keys of a push; before its first one, a worker that took the place of a lost one enters their rounds."""
-        keys = known(self._keys, names, what, self.rank)
-        if not self._assigner.entered:
-            self._assigner.enter(list(self._keys.values()))
-        return keys
 
     def _new_key(self, key: Key, array: Any) -> DistKey:
         config = self._config
@@ -422,15 +394,10 @@ class DistStore(KVStore):
         )  # fmt: skip
         new.encoder.earlier = self._earlier_rounds
         new.follow(policy)
-        return new
-
-    def _redefined(self, key: Key, array: Any) -> DistKey:
-        old, new = self._keys.get(key), self._new_key(key, array)
-        if old is None:
-            return new
-        new.epoch, new.round, new.counters = old.epoch + old.entered, old.round, old.counters
-        new.sent_as = old.sent_as
-        new.encoder.earlier = old.encoder.earlier
+        if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
+            new.epoch, new.round, new.counters = old.epoch + old.entered, old.round, old.counters
+            new.sent_as = old.sent_as
+            new.encoder.earlier = old.encoder.earlier
         return new
 
     def _wait_for_all_ranks(self) -> None:
@@ -445,13 +412,8 @@ class DistStore(KVStore):
         with contextlib.suppress(PeerLostError, PeerLeftError):
             self._settings.barrier()
 
-    def _state(self) -> DistState:
+    def _state_at_rest(self) -> DistState:
+        self._wait_for_all_ranks()
         out = {rank for role, rank in dict(self._member.gone) if role is Role.WORKER} | self._member.ever_lost
         live = [rank for rank in range(self.num_workers) if rank not in out]
         return DistState(self._calls, self._keys, self.rank, live, self._settings, num_workers=self.num_workers)
-
-
-def _destinations(keys: Sequence[DistKey], outs: Sequence[tuple[Key, list[Any]]]) -> list[Destination]:
-    """Where the pulled values go, after all outs have been checked."""
-    check_outs(outs, {key.key: key.template for key in keys})
-    return [Destination(key, arrays) for key, (_, arrays) in zip(keys, outs, strict=True)]

@@ -16,22 +16,29 @@ from os import PathLike
 from typing import Any, TypeVar, cast
 
 from kvstore.compression.policy import CompressionPolicy
-from kvstore.errors import ConfigError, KeyExistsError, NotSupportedError
+from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.local.key import LocalKey
 from kvstore.optimizer.saved import Extent, load_state, optimizer_part, save_state
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
 from kvstore.parameters import wrong_parameter
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key
-from kvstore.values.arrays import check_match, check_outs, host_view
+from kvstore.values.arrays import check_outs, host_view
 from kvstore.values.checkpoint import Checkpoint, new_save
 from kvstore.values.counters import stats_of
 from kvstore.values.dtypes import accumulator, is_float
-from kvstore.values.keys import check_priority, keys_of, known, mirrored, outs_in, pair_outs, pair_values, single_values
+from kvstore.values.keys import (
+    KeyTable,
+    check_priority,
+    mirrored,
+    outs_in,
+    pair_outs,
+    pair_values,
+    single_values,
+)
 from kvstore.values.state import VALUE
 
 LOCAL, DEVICE = "local", "device"
-Outs = Sequence[tuple[Key, list[Any]]]
 C = TypeVar("C", bound=Callable[..., Any])
 
 
@@ -54,7 +61,7 @@ class LocalStore(KVStore):
         """`kind`: 'local' or 'device'. `average`: nothing to do, since there is one worker."""
         self._kind = kind
         self._average = average
-        self._keys: dict[Key, LocalKey] = {}
+        self._keys: KeyTable[LocalKey] = KeyTable(self.rank)
         self._policy: CompressionPolicy | None = None
         self._optimizer: Optimizer[Any] | None = None
         self._updater: Updater | None = None
@@ -91,28 +98,25 @@ class LocalStore(KVStore):
 
     @_in_turn
     def init(self, key: Keys, value: Array = None) -> None:
-        pairs = single_values(key, value, "init")
-        for name, _ in pairs:
-            if name in self._keys:
-                raise KeyExistsError(f"key {name!r} is already initialised; broadcast overwrites a value", key=name)
+        pairs = self._keys.new_values(key, value)
         self._keys.update([(name, self._new_key(name, array)) for name, array in pairs])
 
     @_in_turn
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         check_priority(priority)
-        self._push(self._matched(pair_values(key, value, "push"), "push"))
+        self._push(self._keys.with_values(pair_values(key, value, "push"), "push"))
 
     @_in_turn
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
         out = outs_in(key, out)
-        return self._pull(key, out, self._checked_outs(key, out, "pull"))
+        return self._pull(key, out, self._keys.with_outs(key, out, "pull"))
 
     @_in_turn
     def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         check_priority(priority)
-        pairs = self._matched(pair_values(key, value, "pushpull"), "pushpull")
-        outs = self._checked_outs(key, out, "pushpull")
+        pairs = self._keys.with_values(pair_values(key, value, "pushpull"), "pushpull")
+        outs = self._keys.with_outs(key, out, "pushpull")
         self._push(pairs)
         return self._pull(key, out, outs)
 
@@ -124,12 +128,12 @@ class LocalStore(KVStore):
         keys = {name: self._new_key(name, array) for name, array in pairs}
         check_outs(outs, {name: local.template for name, local in keys.items()})
         self._keys.update(keys)
-        return self._pull(key, out, outs)
+        return self._pull(key, out, [(keys[name], targets) for name, targets in outs])
 
     @_in_turn
     def set_value(self, key: Keys, value: Array = None) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
-        for local, (array,) in self._matched(pairs, "set_value"):
+        for local, (array,) in self._keys.with_values(pairs, "set_value"):
             dtype = local.template.dtype
             local.replace(host_view(array, local.key, dtype).reshape(-1).astype(accumulator(dtype)))
 
@@ -247,21 +251,6 @@ class LocalStore(KVStore):
             local.counters, local.raw = replace(before.counters), before.raw
         return local
 
-    def _matched(self, pairs: Sequence[tuple[Key, list[Any]]], what: str) -> list[tuple[LocalKey, list[Any]]]:
-        """The keys and their arrays, which have the right shape and type."""
-        keys = known(self._keys, (name for name, _ in pairs), what, self.rank)
-        matched = list(zip(keys, (arrays for _, arrays in pairs), strict=True))
-        for local, arrays in matched:
-            for array in arrays:
-                check_match(local.template, array, local.key, what)
-        return matched
-
-    def _checked_outs(self, key: Keys, out: Array, what: str) -> Outs:
-        templates = {local.key: local.template for local in known(self._keys, keys_of(key), what, self.rank)}
-        outs = pair_outs(key, out, what)
-        check_outs(outs, templates)
-        return outs
-
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
         fits = [local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in pairs]
         if self._policy is not None:
@@ -275,6 +264,6 @@ class LocalStore(KVStore):
             else:
                 local.replace(total)
 
-    def _pull(self, key: Keys, out: Array, outs: Outs) -> Any:
-        results = [self._keys[name].read(targets) for name, targets in outs]
+    def _pull(self, key: Keys, out: Array, outs: Sequence[tuple[LocalKey, list[Any]]]) -> Any:
+        results = [local.read(targets) for local, targets in outs]
         return mirrored(key, results) if out is None else out

@@ -7,14 +7,14 @@ Everything here checks; nothing changes. A call is normalised whole before any o
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from kvstore.errors import ArrayError, KeyNotInitializedError, ParameterError
+from kvstore.errors import ArrayError, KeyExistsError, KeyNotInitializedError, ParameterError
 from kvstore.parameters import wrong_parameter
 from kvstore.terms import Key
-from kvstore.values.arrays import is_array, is_immutable
+from kvstore.values.arrays import Template, check_match, check_outs, is_array, is_immutable
 
 T = TypeVar("T")
 LONGEST = 2048
@@ -185,6 +185,43 @@ def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) ->
             raise KeyNotInitializedError(text, key=key, rank=rank)
         found.append(keys[key])
     return found
+
+
+class _Described(Protocol):
+    template: Template
+
+
+K = TypeVar("K", bound=_Described)
+
+
+class KeyTable(dict[Key, K]):
+    """The keys of a store by their names. It checks the arguments of a call against them; `what` names that call."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+
+    def new_values(self, key: object, value: Any) -> list[tuple[Key, Any]]:
+        """Return the names and arrays of an `init`. Raises KeyExistsError."""
+        pairs = single_values(key, value, "init")
+        for name, _ in pairs:
+            if name in self:
+                raise KeyExistsError(f"key {name!r} is already initialised; broadcast overwrites a value", key=name)
+        return pairs
+
+    def with_values(self, pairs: Sequence[tuple[Key, list[Any]]], what: str) -> list[tuple[K, list[Any]]]:
+        """Return the keys with their arrays. Raises unless these have the keys' shapes and types."""
+        known(self, dict(pairs), what, self._rank)
+        for name, arrays in pairs:
+            for array in arrays:
+                check_match(self[name].template, array, name, what)
+        return [(self[name], arrays) for name, arrays in pairs]
+
+    def with_outs(self, key: object, out: Any, what: str) -> list[tuple[K, list[Any]]]:
+        """Return the keys with the arrays to write into. Raises unless these fit and are writable."""
+        outs = pair_outs(key, out, what)
+        known(self, dict(outs), what, self._rank)
+        check_outs(outs, {name: self[name].template for name, _ in outs})
+        return [(self[name], arrays) for name, arrays in outs]
 
 
 def group_names(keys: Sequence[Key]) -> list[str]:

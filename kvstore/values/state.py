@@ -24,12 +24,26 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from kvstore.errors import CheckpointError
+from kvstore.terms import Frame, Key
+from kvstore.values.dtypes import from_bytes, named_dtype
+
 Arrays: TypeAlias = dict[str, np.ndarray[Any, Any]]
 
 VALUE, MASTER, UNSENT, RESIDUAL = "value", "master", "unsent", "residual"
 OPTIMIZER, CODEC = "state/", "codec/"
 INCREMENTS = "codec/kept"
 SERVER_INCREMENTS, LOCAL_INCREMENTS = f"{INCREMENTS}:", f"{INCREMENTS}/"
+ON_SERVERS = (VALUE, MASTER, UNSENT, OPTIMIZER, SERVER_INCREMENTS)
+"""The names of arrays that servers hold begin with one of these."""
+
+
+def from_frames(key: Key, names: Sequence[str], dtypes: Sequence[str], frames: Sequence[Frame]) -> Arrays:
+    """Return the flat arrays that a message carries, as views of its frames."""
+    if not len(names) == len(dtypes) == len(frames):
+        raise CheckpointError(f"key {key!r}: {len(names)} parts, {len(frames)} frames", key=key)
+    named = zip(names, dtypes, frames, strict=True)
+    return {name: from_bytes(frame, named_dtype(dtype, key)) for name, dtype, frame in named}
 
 
 def below(prefix: str, arrays: Mapping[str, np.ndarray[Any, Any]]) -> Arrays:

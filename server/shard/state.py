@@ -15,8 +15,8 @@ from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.optimizer.spec import Optimizer
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.terms import Frame
-from kvstore.values.dtypes import accumulator, as_bytes_view, from_bytes, is_float, named_dtype
-from kvstore.values.state import MASTER, OPTIMIZER, SERVER_INCREMENTS, UNSENT, VALUE, Arrays, below, prefixed
+from kvstore.values.dtypes import accumulator, as_bytes_view, is_float
+from kvstore.values.state import MASTER, OPTIMIZER, SERVER_INCREMENTS, UNSENT, VALUE, Arrays, below, from_frames
 
 _INCREMENTS = re.compile(re.escape(SERVER_INCREMENTS) + "(-1|[0-9]{1,7})")
 
@@ -29,7 +29,7 @@ def held_arrays(chunk: StoredChunk) -> Arrays:
     if chunk.unsent is not None:
         arrays[UNSENT] = chunk.unsent
     arrays |= {f"{SERVER_INCREMENTS}{rank}": array for rank, array in chunk.increments.items()}
-    return arrays | prefixed(OPTIMIZER, {name: array.copy() for name, array in (chunk.state or {}).items()})
+    return arrays | {OPTIMIZER + name: array.copy() for name, array in (chunk.state or {}).items()}
 
 
 def read_state(sender: str, message: ReadState, chunk: StoredChunk) -> Send:
@@ -56,7 +56,8 @@ def write_state(
     Raises:
         CheckpointError: names, sizes or dtypes do not fit the key or the optimizer; nothing is changed.
     """
-    arrays = _arrays(message, frames)
+    received = from_frames(message.key, message.names, message.dtypes, frames)
+    arrays = {name: array.copy() for name, array in received.items()}
     state = below(OPTIMIZER, arrays)
     fresh = _fresh_state(stored, chunk, optimizer, message) if state else {}
     _check(message, arrays, chunk, fresh)
@@ -77,16 +78,9 @@ def write_state(
     stored.earlier = message.earlier
 
 
-def _arrays(message: WriteState, frames: Sequence[Frame]) -> Arrays:
-    if not len(message.names) == len(message.dtypes) == len(frames):
-        raise CheckpointError(f"key {message.key!r}: {len(message.names)} parts, {len(frames)} frames", key=message.key)
-    named = zip(message.names, message.dtypes, frames, strict=True)
-    return {name: from_bytes(frame, named_dtype(dtype, message.key)).copy() for name, dtype, frame in named}
-
-
 def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Arrays) -> None:
     """Raise CheckpointError unless each array is one that the chunk can have, beside the right ones."""
-    expected = {VALUE: chunk.value, **prefixed(OPTIMIZER, fresh)}
+    expected = {VALUE: chunk.value, **{OPTIMIZER + name: array for name, array in fresh.items()}}
     if is_float(chunk.value.dtype) and VALUE in arrays:
         expected[MASTER] = expected[UNSENT] = chunk.master
     if message.step is None and (VALUE not in arrays or not arrays.keys() <= {VALUE, MASTER}):

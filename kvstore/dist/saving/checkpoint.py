@@ -24,7 +24,7 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import codec_named
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
-from kvstore.dist.saving.chunk_states import ChunkStates
+from kvstore.dist.saving.chunk_states import read_states, write_key
 from kvstore.dist.settings import JobSettings
 from kvstore.errors import (
     CheckpointError,
@@ -61,7 +61,7 @@ class DistState:
     ) -> None:
         """`live`: ranks that are not out; the lowest reads and writes the shared file."""
         self._all_here = len(live) == num_workers
-        self._chunks = ChunkStates(calls, keys, rank, self._all_here)
+        self._calls = calls
         self._keys = keys
         self._rank = rank
         self._shares = rank == min(live)
@@ -99,7 +99,8 @@ class DistState:
                 spec = self._settings.optimizer()
                 if spec is None:
                     raise ConfigError("save_optimizer_states: no optimizer is set; call set_optimizer first")
-                save_state(name, self._chunks.read(values=False), spec, dump_optimizer)
+                checkpoint, _ = read_states(self._calls, self._keys.values(), values=False, all_here=self._all_here)
+                save_state(name, checkpoint, spec, dump_optimizer)
 
         self._together("save", write, f"{name} was not saved", or_alone=True)
 
@@ -127,7 +128,9 @@ class DistState:
             for checkpoint, optimizer in shared:
                 if optimizer is not None:
                     self._settings.restore_optimizer(optimizer)
-                self._chunks.write(checkpoint, encoders)
+                for key in self._keys.values():
+                    arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
+                    write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
 
         self._together("load", read, f"{name} was not loaded, nothing was changed")
         self._together("loaded", write, f"{name}: the servers may hold parts of it now, load or broadcast again")
@@ -135,18 +138,19 @@ class DistState:
             self._keys[key].encoder = encoder
         if values and self._shares:
             _warn_of_missing_ranks(name, self._num_workers)
+        self._settings.learn_optimizer()
 
     # --- the shared file ------------------------------------------------------------------------------------------
 
     def _everything(self) -> Checkpoint:
         """What the servers hold."""
-        checkpoint = self._chunks.read(values=True)
+        checkpoint, rounds = read_states(self._calls, self._keys.values(), values=True, all_here=self._all_here)
         checkpoint.save, checkpoint.rounds = new_save(), self._rounds()
         if not self._all_here:
             for arrays in checkpoint.arrays.values():  # of the increments, the lost worker's part is not saved
                 for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS)]:
                     del arrays[name]
-            note_rounds(checkpoint, self._chunks.rounds)
+            note_rounds(checkpoint, rounds)
         elif any(map(_has_increments, checkpoint.arrays.values())):
             checkpoint.extra[WORKERS] = self._num_workers
         return checkpoint

@@ -19,17 +19,17 @@ import msgspec
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
 from kvstore.dist.saving.checkpoint import unsent_arrays
-from kvstore.dist.saving.chunk_states import ChunkStates
+from kvstore.dist.saving.chunk_states import write_key
 from kvstore.dist.settings import JobSettings
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.saved import check_states, filled_encoder
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
 from kvstore.terms import Key
-from kvstore.values.arrays import host_view
+from kvstore.values.arrays import check_match, host_view
 from kvstore.values.checkpoint import Checkpoint, read_checkpoint
 from kvstore.values.dtypes import NDArray
 from kvstore.values.snapshot import Snapshot, read_snapshot
-from kvstore.values.state import CODEC, MASTER, OPTIMIZER, UNSENT, VALUE, Arrays, below, prefixed
+from kvstore.values.state import CODEC, OPTIMIZER, VALUE, Arrays, below, prefixed
 
 log = logging.getLogger("kvstore")
 
@@ -56,7 +56,7 @@ class Resumption:
         self._optimizer: Optimizer[Any] | None = None
         self._made: dict[Key, DistKey] = {}
         """Keys that have their values, but wait for an optimizer."""
-        self._restored: list[tuple[ChunkStates, Checkpoint]] = []
+        self._restored: list[tuple[DistKey, Arrays]] = []
         """The optimizer's state, until the first push: a `Trainer` sets its optimizer again when it knows the batch."""
         self._has_pushed = False
 
@@ -66,31 +66,30 @@ class Resumption:
             self._warn_of_missing_file()
         return (self._saved.arrays if replicated else self._per_rank).pop(name, {}).get(VALUE)
 
-    def values(self, keys: Sequence[DistKey]) -> dict[Key, Any]:
+    def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
         """Return the values with which new keys go on, of those that the snapshot has.
 
         Raises:
             ArrayError: a key has another shape or dtype there.
         """
         saved = self._saved.arrays
-        found = {key.key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
-        for key in keys:
-            if key.key in found:
-                key.check(found[key.key], f"the value in {self._name}")
+        found = {key: saved[key.key][VALUE] for key in keys if VALUE in saved.get(key.key, ())}
+        for key, value in found.items():
+            check_match(key.template, value, key.key, f"the value in {self._name}")
         return found
 
-    def restore(self, keys: Sequence[DistKey], values: Mapping[Key, Any]) -> None:
+    def restore(self, values: Mapping[DistKey, Any]) -> None:
         """Take up what else the snapshot has of new keys with these values; servers wait for their optimizer.
 
         Raises:
             CheckpointError: it is the state of another optimizer.
         """
-        for key in keys:
+        for key, value in values.items():
             unsent = {name.removeprefix(CODEC): array for name, array in self._per_rank.pop(key.key, {}).items()}
             filled_encoder(self._name, key.encoder, unsent)
             if key.key in self._saved.arrays:
                 self._made[key.key] = key
-                self._saved.arrays[key.key].setdefault(VALUE, host_view(values[key.key], key.key))
+                self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
         if self._optimizer is None and self._saved.optimizer is not None:
             return
         part = Checkpoint(
@@ -99,15 +98,16 @@ class Resumption:
         )  # fmt: skip
         extents = {key: (made.template.shape, made.dtype) for key, made in self._made.items()}
         check_states(self._name, part, extents, self._optimizer)
-        for name, arrays in part.arrays.items():
-            if not arrays.keys() & {MASTER, UNSENT}:
-                del arrays[VALUE]  # the servers have it
-            del self._saved.arrays[name]
-        chunks, self._made = ChunkStates(self._calls, self._made, rank=0), {}
-        chunks.write(part)
-        if not self._has_pushed:
-            part.arrays = {key: prefixed(OPTIMIZER, below(OPTIMIZER, arrays)) for key, arrays in part.arrays.items()}
-            self._restored.append((chunks, part))
+        for name in part.arrays:
+            key, arrays = self._made.pop(name), self._saved.arrays.pop(name)
+            state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
+            # The servers have the value. It travels again only with arrays that are set together with it.
+            self._write(key, state if arrays.keys() == {VALUE, *state} else arrays)
+            if not self._has_pushed:
+                self._restored.append((key, state))
+
+    def _write(self, key: DistKey, arrays: Arrays) -> None:
+        write_key(self._calls, key, arrays, self._saved.steps[key.key], key.encoder.earlier)
 
     def set_optimizer(self, spec: OptimizerSpec) -> None:
         """The script has set its optimizer: it goes on with the state and the learning rate that the snapshot has.
@@ -120,13 +120,13 @@ class Resumption:
         if self._optimizer is not None:
             if self._has_pushed or spec.name != self._saved.optimizer_name:
                 return  # a later one begins with fresh state, as ever
-            for chunks, part in self._restored:
-                chunks.write(part)
+            for key, state in self._restored:
+                self._write(key, state)
             if spec.params["learning_rate"] != self._optimizer.spec.params["learning_rate"]:
                 return  # the script has chosen another one since
         self._optimizer = create_optimizer(spec)
         try:
-            self.restore([], {})
+            self.restore({})
         except CheckpointError:
             self._optimizer = None
             raise

@@ -14,7 +14,7 @@ from kvstore.compression.codec import Context
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.copies import encode_difference
 from kvstore.dist.key import Destination, DistKey, HeldCopy, avoid_overlap, collect
-from kvstore.errors import ArrayError, KVStoreError, PayloadError, ProtocolError
+from kvstore.errors import KVStoreError, PayloadError, ProtocolError
 from kvstore.local.store import LocalStore
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.values.arrays import Template
@@ -45,13 +45,6 @@ def test_scalars_and_empty_arrays_have_one_chunk(shape: tuple[int, ...], element
 
 def test_a_pull_asks_for_own_pushes_and_assignments() -> None:
     assert make_key(round=4, epoch=2).pull_entry(1) == ChunkEntry("w", 1, 4, 2)
-
-
-def test_check() -> None:
-    key = make_key((2,))
-    key.check(np.zeros(2, np.float32), "the value to push")
-    with pytest.raises(ArrayError, match="the value to push of key 'w': got shape \\(3,\\)"):
-        key.check(np.zeros(3, np.float32), "the value to push")
 
 
 def test_arrays_of_several_devices_are_summed_in_order() -> None:

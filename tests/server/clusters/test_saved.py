@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.dist.saving.chunk_states import ChunkStates
+from kvstore.dist.saving.chunk_states import read_states
 from kvstore.terms import Role
 
 MakeCluster = Callable[..., Any]
@@ -49,8 +49,9 @@ def half_a_round(make_cluster: MakeCluster, **settings: Any) -> Any:
 def read(cluster: Any) -> tuple[Any, set[int]]:
     """The saved value, and the rounds of its chunks."""
     worker = cluster.workers[0]
-    states = ChunkStates(Calls(worker), worker.keys, 0, all_here=False)  # type: ignore[arg-type]  # a stand-in
-    return states.read(values=True).arrays["w"]["value"], states.rounds["w"]
+    calls: Any = Calls(worker)
+    checkpoint, rounds = read_states(calls, worker.keys.values(), values=True, all_here=False)
+    return checkpoint.arrays["w"]["value"], rounds["w"]
 
 
 def test_the_last_round_is_completed_from_the_pushes_of_those_who_live(make_cluster: MakeCluster) -> None:

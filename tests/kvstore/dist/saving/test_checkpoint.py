@@ -12,12 +12,12 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from kvstore.dist.saving.chunk_states import ChunkStates
+from kvstore.dist.saving.chunk_states import read_states, write_key
 from kvstore.dist.store import DistStore
 from kvstore.errors import ArrayError, CheckpointError, ConfigError, KeyNotInitializedError, OperationTimeoutError
 from kvstore.local.store import LocalStore
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer, OptimizerParams, make_spec
-from kvstore.values.checkpoint import read_checkpoint, write_checkpoint
+from kvstore.values.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 
 MakeJob = Callable[..., Any]
 SHAPES: dict[Any, Any] = {"w": ((70, 3), np.float32), "h": ((100,), ml_dtypes.bfloat16), 7: ((), np.float64)}
@@ -273,11 +273,11 @@ def test_every_rank_learns_at_once_that_writing_to_the_servers_failed(
     job.parallel(step)
     unsent = [state(store, "w") for store in job.stores]
 
-    def fail(self: ChunkStates, *arguments: Any) -> None:
+    def fail(*arguments: Any) -> None:
         raise OperationTimeoutError("too slow today")
 
     with monkeypatch.context() as patch:
-        patch.setattr(ChunkStates, "write", fail)
+        patch.setattr("kvstore.dist.saving.checkpoint.write_key", fail)
         for load in (DistStore.load, DistStore.load_optimizer_states):
             began = time.monotonic()
             errors = job.errors(lambda store, load=load: load(store, tmp_path / "job"))
@@ -367,8 +367,13 @@ def test_an_optimizer_of_a_file_decides_how_keys_are_placed(
     np.testing.assert_allclose(small.pushpull("large", ones), 0.9)
 
 
-def chunks_of(store: DistStore) -> ChunkStates:
-    return ChunkStates(store._calls, store._keys, store.rank)
+def from_servers(store: DistStore, values: bool) -> Checkpoint:
+    return read_states(store._calls, store._keys.values(), values, all_here=True)[0]
+
+
+def to_servers(store: DistStore, checkpoint: Checkpoint) -> None:
+    for name, key in store._keys.items():
+        write_key(store._calls, key, checkpoint.arrays.get(name, {}), checkpoint.steps[name])
 
 
 @pytest.mark.parametrize("wave", [1, 16])
@@ -377,14 +382,13 @@ def test_out_and_back(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, wave: 
     store = make_job(1, 2, chunk_elements=64).stores[0]
     weights = np.arange(210, dtype=np.float32).reshape(70, 3)
     store.init({"w": weights, "h": np.ones(100, np.float16)})
-    chunks = chunks_of(store)
     assert store._settings.optimizer() is None
     spec = make_spec("sgd", learning_rate=1.0, momentum=0.5)
     store._settings.restore_optimizer(spec)
     assert store._settings.optimizer() == spec
     store.push("w", np.ones((70, 3), np.float32))
     store.pull("w")
-    read = chunks.read(values=True)
+    read = from_servers(store, values=True)
     assert {key: set(arrays) for key, arrays in read.arrays.items()} == {
         "w": {"value", "state/momentum"},
         "h": {"value", "master"},
@@ -393,7 +397,7 @@ def test_out_and_back(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, wave: 
     assert read.arrays["h"]["master"].dtype == np.float32
     assert read.arrays["w"]["state/momentum"].tolist() == [-1.0] * 210
     assert read.steps == {"w": 1, "h": 0}
-    states = chunks.read(values=False)
+    states = from_servers(store, values=False)
     assert ({key: set(arrays) for key, arrays in states.arrays.items()}, states.steps) == (
         {"w": {"state/momentum"}},
         read.steps,
@@ -401,11 +405,11 @@ def test_out_and_back(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, wave: 
     np.testing.assert_array_equal(states.arrays["w"]["state/momentum"], read.arrays["w"]["state/momentum"])
     store.push("w", np.ones((70, 3), np.float32))
     store.pull("w")
-    chunks.write(states)
+    to_servers(store, states)
     np.testing.assert_array_equal(store.pull("w"), weights - 2.5)  # values are left as they are
-    chunks.write(read)
+    to_servers(store, read)
     np.testing.assert_array_equal(store.pull("w"), weights - 1)
-    assert chunks.read(values=False).arrays["w"]["state/momentum"].tolist() == [-1.0] * 210
+    assert from_servers(store, values=False).arrays["w"]["state/momentum"].tolist() == [-1.0] * 210
 
 
 def test_one_rank_sets_a_value_and_momentum_goes_on(make_job: MakeJob) -> None:
@@ -425,8 +429,10 @@ def test_one_rank_sets_a_value_and_momentum_goes_on(make_job: MakeJob) -> None:
     first.set_value("a", np.full(100, 10, np.float32))
     first.push(ones)
     assert {key: set(value.tolist()) for key, value in early.wait().items()} == {"a": {7.0}, "b": {-5.0}}
-    with pytest.raises(ArrayError, match="the value to set of key 'b'"):
+    with pytest.raises(ArrayError, match="set_value of key 'b'"):
         first.set_value({"a": start["a"], "b": start["a"]})
     with pytest.raises(KeyNotInitializedError, match="'c'"):
         first.set_value("c", start["a"])
     assert first.pull("a")[0] == 7.0
+    first.set_value("b", [1, 2, 3])
+    assert first.pull("b").tolist() == [1, 2, 3], "Python's numbers take the key's type, as on local stores"
