@@ -34,15 +34,14 @@ class JobSettings:
     """The settings that all ranks share.
 
     `compression` is the policy in force, None for raw. `needs_whole` says that the optimizer needs each key on one
-    server. A worker that `replaces` a lost one takes up the compression that it finds.
+    server.
     """
 
-    def __init__(self, calls: Calls, rank: int, num_servers: int, replaces: bool = False) -> None:
+    def __init__(self, calls: Calls, rank: int, num_servers: int) -> None:
         self.compression: CompressionPolicy | None = None
         self.needs_whole = False
         self._calls = calls
         self._rank = rank
-        self._replaces = replaces
         self._num_servers = num_servers
         self._has_optimizer = False
         self._turns: dict[str, int] = {}
@@ -71,16 +70,17 @@ class JobSettings:
     def set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
         """Return once every rank has called this with the same policy, and the servers are ready for such pushes."""
         text = policy_to_json(policy)
-        if self._replaces:
-            in_force = self.status(server_address(0)).compression
-            if in_force != (None if policy is None else text):
-                log.warning("rank %d takes up the job's compression, which is %s", self._rank, in_force or "none")
-            self.compression = policy_from_json(in_force) if in_force else None
-            return
         self.agree("compression", text)
         message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
         self._calls.run("set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILING)
         self.compression = policy
+
+    def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
+        """Take up the compression that the servers have, without the other ranks; warn if it is not the wanted one."""
+        in_force = self.status(server_address(0)).compression
+        if in_force != (None if wanted is None else policy_to_json(wanted)):
+            log.warning("rank %d takes up the job's compression, which is %s", self._rank, in_force or "none")
+        self.compression = policy_from_json(in_force) if in_force else None
 
     def agree(self, topic: str, value: str) -> None:
         """Return once every rank has given the same value for its next turn of `topic`; else raise MismatchError."""

@@ -65,7 +65,7 @@ class DistStore(KVStore):
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
-        self._settings = JobSettings(self._calls, self.rank, config.num_servers, self.replaces)
+        self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._earlier_rounds = 0
         self._resumption: Resumption | None = None
@@ -293,7 +293,10 @@ class DistStore(KVStore):
 
     def _set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
         self._calls.flush()  # rounds that were pushed before belong to the setting before
-        self._settings.set_compression(policy, flush)
+        if self.replaces:
+            self._settings.adopt_compression(policy)
+        else:
+            self._settings.set_compression(policy, flush)
         for key in self._keys.values():
             key.follow(self._settings.compression)
 

@@ -153,7 +153,7 @@ class ServerMachine(MemberMachine):
         for event in self.member.take_events():
             match event:
                 case messages.Start() as start:
-                    self.shard.start(start.min_workers)
+                    self.shard.workers.min_workers = start.min_workers
                     actions += self._catch_up(now)
                 case Gone() as gone:
                     actions += self.shard.peer_gone(gone)

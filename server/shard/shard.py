@@ -65,8 +65,8 @@ class Shard:
         self.stored: dict[Key, StoredKey] = {}
         self._definitions: dict[Key, KeyEntry] = {}
         """Rank 0's view of every key of the job, also of those that lie on other servers."""
-        self._workers = Workers()
-        self._updates = Updates(num_workers, self._workers.gone, new_array, timer)
+        self.workers = Workers(num_workers)
+        self._updates = Updates(self.workers, new_array, timer)
         self.staleness = self._updates.staleness
         self._optimizer = InstalledOptimizer(self._updates)
         self._out = Outbox(config.message_bytes)
@@ -81,7 +81,7 @@ class Shard:
         return self._optimizer.current
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
-        self._workers.check(sender, message)
+        self.workers.check(sender, message)
         match message:
             case messages.Push():
                 self._push(sender, message, frames)
@@ -94,8 +94,8 @@ class Shard:
                 self._check_assignment(message, frames)
                 self._serve(sender, message, now, partial(self._assign, sender, message, frames))
             case messages.Declare():
-                if self._workers.replace(message.rank, message.life, sender):
-                    self._lose(message.rank)
+                if self.workers.replace(message.rank, message.life, sender):
+                    self._after_loss()
                 self._serve(sender, message, now, partial(self._declare, sender, message))
             case messages.SetOptimizer():
                 self._serve(sender, message, now, partial(self._set_optimizer, sender, message))
@@ -130,17 +130,14 @@ class Shard:
         return self._out.take()
 
     def peer_gone(self, gone: Gone) -> list[Action]:
-        if gone.role == Role.WORKER and self._workers.lose(gone):
-            self._lose(gone.rank)
+        if gone.role == Role.WORKER and self.workers.lose(gone):
+            self._after_loss()
         return self._out.take()
 
-    def _lose(self, rank: int) -> None:
-        self._updates.lose(rank, self.stored.values())
+    def _after_loss(self) -> None:
+        for stored in self.stored.values():
+            self._updates.advance_key(stored)
         self._waiting.retry_all()
-
-    def start(self, min_workers: int) -> None:
-        """The job has started; `min_workers`: see `kvstore.network.messages.Start`."""
-        self._updates.min_workers = min_workers
 
     def key_statuses(self) -> list[KeyStatus]:
         """What `kvstore-server status` shows of each key."""
@@ -265,10 +262,9 @@ class Shard:
         form = (entry.shape, dtype, entry.on_one_server)
         reshaped = stored is None or (stored.shape, stored.dtype, stored.on_one_server) != form
         if stored is None or reshaped:
-            before = stored
             stored = self.stored[entry.key] = new_key(entry)
             self._choose_pull_codec(stored)
-            self._updates.exclude_lost_workers(stored, before)
+            self.workers.add_key(entry.key)
         value = np.frombuffer(frame, np.uint8).copy().view(dtype)
         master = value.astype(accumulator(dtype), copy=False)
         start, _ = chunk_range(entry.chunk, stored.elements, self._chunk_elements)
@@ -289,7 +285,7 @@ class Shard:
         return True
 
     def _declare(self, sender: str, message: messages.Declare) -> Lack | None:
-        if message.life and not self._workers.has_place(message.rank, sender):
+        if message.life and not self.workers.has_place(message.rank, sender):
             return None  # it died, and nobody waits for the answer
         if message.defines:
             self._define(message)
@@ -310,6 +306,7 @@ class Shard:
         for entry in message.entries:
             if self._definitions.get(entry.key, entry).epoch <= entry.epoch:  # else it is a late repeat
                 self._definitions[entry.key] = entry
+                self.workers.add_key(entry.key)
         self._changed = True
 
     def _is_undefined(self, entry: KeyEntry) -> bool:
@@ -323,11 +320,12 @@ class Shard:
     def _declare_key(self, message: messages.Declare, entry: KeyEntry) -> DeclaredEntry:
         definition, stored = self._definitions[entry.key], self.stored.get(entry.key)
         if stored is None or stored.latest_epoch < definition.epoch:  # in its present shape it has no chunk here
-            return DeclaredEntry(definition, entry.round)
+            stored = new_key(definition)
         # An asynchronous worker may go on anywhere: its pushes have numbers of their own.
         latest = entry.round if message.enters and not stored.sync else max(entry.round, stored.latest_round)
         if message.enters:
-            self._updates.enter(stored, message.rank, latest)
+            self.workers.enter(message.rank, entry.key, latest)
+            self._updates.advance_key(stored)
         for chunk in stored.chunks.values():
             self._updates.skip(stored, chunk, message.rank, entry.round)
             self._waiting.retry((entry.key, chunk.index))
@@ -374,7 +372,7 @@ class Shard:
 
     def _need_rank_0(self, deed: str) -> None:
         """Raise an error for those who wait for something that rank 0 did not do before it was out."""
-        if (gone := self._workers.gone.get(0)) is None:
+        if (gone := self.workers.gone.get(0)) is None:
             return
         if gone.lost:
             text = f"worker 0 was lost before it {deed}"

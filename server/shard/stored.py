@@ -117,7 +117,6 @@ class StoredKey:
 
     `staleness` is the bound of an asynchronous key, -1 for none, and `on_stale` what happens beyond it.
     `pull_codec` encodes its values for workers, None for raw.
-    `counts_from` says from which round the workers that were lost count again: infinity for those that are still out.
     `earlier`: see `WriteState`. `extrapolated`: see `KVStore._extrapolate`.
 
     With `on_one_server` all chunks lie here, and an optimizer updates them together. `state` then holds its arrays of
@@ -143,7 +142,6 @@ class StoredKey:
     pulled_bytes: int = 0
     sent: SentShare = field(default_factory=SentShare)
     pull_codec: Codec | None = None
-    counts_from: dict[int, float] = field(default_factory=dict)
     earlier: int | None = None
 
     @property

@@ -1,11 +1,15 @@
-"""What pushes do to values: rounds of a synchronous key, single pushes of an asynchronous one, the optimizer. Pure.
+"""How a server turns pushes into values.
+
+A server holds chunks of keys, and each chunk counts its rounds. Round n of a chunk consists of the n-th push of every
+worker. It is *open* from its first push on, *complete* when no push is missing, and *applied* when its sum has made the
+next value. Rounds are applied in order, each once. Nothing here sends a message or looks at a clock.
 
 Say that two workers push round 7 of key 'w', and that this server holds one chunk of it, at round 6. `Shard` receives
 the messages, looks up the key and the chunk, and calls `Updates.push`.
 
 Worker 1 comes first. Its push opens round 7 of the chunk and goes into its `Aggregate`, which checks it and keeps it,
-since sums are taken in rank order. The shard acknowledges the push. When worker 1 pulls, it
-asks for the value after round 7. That does not exist yet, so the shard lets the request wait.
+since sums are taken in rank order. The shard acknowledges the push. When worker 1 pulls, it asks for the value after
+round 7. That does not exist yet, so the shard lets the request wait.
 
 Then the push of worker 0 arrives, and the round is complete. `_advance` takes it from the open rounds: `_sum_round`
 returns the sum, and `_update` makes the new value: the sum itself, or what the optimizer makes of the old value and the
@@ -24,14 +28,12 @@ The other cases are variations of this:
 - Where a key lies on one server, since its codec or the optimizer needs it whole, an optimizer updates all its chunks
   together: their sums wait for each other.
 - Some codecs encode whole keys. Such a push stands for one of every chunk.
-- With `min_workers` a round does not wait for workers that are lost, while at least so many are left. A process that
-  takes the place of one tells from which round on it counts; until then nobody waits for it either.
+- With `min_workers` a round may be complete without some workers. `Workers.awaited` says whose pushes it needs.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Any
 
@@ -56,6 +58,7 @@ from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, NewArray
 from kvstore.server.shard.publish import publish
 from kvstore.server.shard.staleness import Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
+from kvstore.server.shard.workers import Workers
 from kvstore.terms import Frame, OnStale, Role
 
 MAX_ROUNDS_AHEAD = 256
@@ -66,21 +69,14 @@ INTEGERS = "biu"
 
 
 class Updates:
-    """Applies pushes to stored chunks. `gone` has the workers that are out."""
+    """Applies pushes to stored chunks."""
 
-    def __init__(
-        self, num_workers: int, gone: Mapping[int, Gone], new_array: NewArray = np.empty, timer: Timer | None = None
-    ) -> None:
-        self.num_workers = num_workers
-        self.gone = gone
+    def __init__(self, workers: Workers, new_array: NewArray = np.empty, timer: Timer | None = None) -> None:
+        self.workers = workers
         self._new_array = new_array
         self._timer = timer
         self.optimizer: Optimizer[Any] | None = None
         self.staleness = Staleness()
-        self.min_workers = 0
-        """Rounds go on without lost workers while so many are left; 0: they never do."""
-        self._lost: set[int] = set()
-        """Ranks that are out, and that no replacement has entered for: new keys do not wait for them."""
 
     @property
     def needs_whole(self) -> bool:
@@ -105,8 +101,8 @@ class Updates:
                     self.refuse(stored, part, rank, entry.round, refused)
 
     def _take(self, stored: StoredKey, chunk: StoredChunk, rank: int, entry: PushEntry, frame: Frame) -> None:
-        if not 0 <= rank < self.num_workers:
-            raise ProtocolError(f"push of rank {rank}, the job has ranks 0 to {self.num_workers - 1}")
+        if not 0 <= rank < self.workers.count:
+            raise ProtocolError(f"push of rank {rank}, the job has ranks 0 to {self.workers.count - 1}")
         chunks = _all_chunks(stored, entry, rank) if entry.whole else [chunk]
         if not self._expects(stored, chunks, rank, entry.round):
             return
@@ -154,7 +150,7 @@ class Updates:
 
     def refuse(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int, error: KVStoreError) -> None:
         """That push of `rank` is void, for this reason, and so is its round; ignored if the push is there already."""
-        if 0 <= rank < self.num_workers and self._expects(stored, [chunk], rank, number):
+        if 0 <= rank < self.workers.count and self._expects(stored, [chunk], rank, number):
             self._open_round(stored, chunk, rank, number).refused[rank] = error
             self._advance(stored, chunk, stored.whose(rank))
 
@@ -170,7 +166,7 @@ class Updates:
 
     def skip(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int) -> None:
         """An assignment to an asynchronous key stands for the first `number` pushes of `rank`, arrived or not."""
-        if stored.sync or not 0 <= rank < self.num_workers or number <= chunk.done[rank]:
+        if stored.sync or not 0 <= rank < self.workers.count or number <= chunk.done[rank]:
             return
         chunk.done[rank] = number
         chunk.open = {
@@ -182,32 +178,16 @@ class Updates:
 
     def complete_without_gone(self, stored: StoredKey) -> None:
         """Apply rounds of a synchronous key that lack only pushes of workers that are out, so that all chunks agree."""
-        for chunk in list(stored.chunks.values()) if stored.sync and self.gone else ():
+        for chunk in list(stored.chunks.values()) if stored.sync and self.workers.gone else ():
             for open_round in chunk.open.values():
-                missing = frozenset(range(self.num_workers)) - open_round.settled
-                if missing <= self.gone.keys():
+                missing = frozenset(range(self.workers.count)) - open_round.settled
+                if missing <= self.workers.gone.keys():
                     open_round.absent |= missing
             self._advance(stored, chunk, JOINT)
 
-    def lose(self, rank: int, keys: Iterable[StoredKey]) -> None:
-        """Wait for a worker no more that is lost or has left, where rounds go on without."""
-        if self.min_workers:
-            self._lost.add(rank)
-            for stored in keys:
-                self._count_from(stored, rank, math.inf)
-
-    def enter(self, stored: StoredKey, rank: int, after: int) -> None:
-        """Wait again for a worker that was lost, from the round after `after` on."""
-        self._lost.discard(rank)
-        self._count_from(stored, rank, after + 1)
-
-    def exclude_lost_workers(self, stored: StoredKey, before: StoredKey | None) -> None:
-        """A key was made, or defined anew: workers that are lost do not count."""
-        stored.counts_from = dict.fromkeys(self._lost, math.inf) if before is None else before.counts_from
-
-    def _count_from(self, stored: StoredKey, rank: int, number: float) -> None:
-        stored.counts_from[rank] = number
-        for chunk in list(stored.chunks.values()) if stored.sync else ():
+    def advance_key(self, stored: StoredKey) -> None:
+        """Apply the rounds of a synchronous key that are complete now that fewer workers are waited for."""
+        for chunk in stored.chunks.values() if stored.sync else ():
             self._advance(stored, chunk, JOINT)
 
     def missing(self, stored: StoredKey, chunk: StoredChunk) -> list[int]:
@@ -220,15 +200,14 @@ class Updates:
         least = chunk.done[rank] - stored.staleness
         if stored.sync or stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or least <= 0:
             return {}
-        ranks = (rank for rank in range(self.num_workers) if rank not in self.gone)
+        ranks = (rank for rank in range(self.workers.count) if rank not in self.workers.gone)
         return {rank: chunk.done[rank] for rank in ranks if chunk.done[rank] < least}
 
     def waiting_text(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int) -> str:
         """Say what a pull of `rank` after its push `number` still waits for."""
         if stored.sync:
-            ranks = [
-                f"{rank}, which was lost" if rank in self.gone else f"{rank}" for rank in self.missing(stored, chunk)
-            ]
+            gone = self.workers.gone
+            ranks = [f"{rank}, which was lost" if rank in gone else f"{rank}" for rank in self.missing(stored, chunk)]
             return f"round {chunk.round + 1} lacks the push of rank {', '.join(ranks)}"
         if slow := self.behind(stored, chunk, rank):
             listed = ", ".join(f"rank {slower} has pushed {done} times" for slower, done in slow.items())
@@ -242,13 +221,7 @@ class Updates:
         there = open_round.settled if open_round else set()
         if whose != JOINT:
             return [] if there else [whose]
-        absent = [rank for rank in range(self.num_workers) if rank not in there]
-        if not (absent and stored.counts_from):
-            return absent
-        lost = sum(first == math.inf for first in stored.counts_from.values())
-        if self.num_workers - lost < self.min_workers:  # too few are left: wait for everybody
-            return absent
-        return [rank for rank in absent if number >= stored.counts_from.get(rank, 0)]
+        return self.workers.awaited(stored.key, number, there)
 
     def why_void(self, stored: StoredKey, chunk: StoredChunk, rank: int, told: int, until: int) -> KVStoreError | None:
         """Why the first void round (of an asynchronous key: push of `rank`) after `told` and up to `until` is void."""
@@ -261,11 +234,11 @@ class Updates:
 
     def why_never(self, stored: StoredKey, chunk: StoredChunk) -> KVStoreError | None:
         """Return why the next round cannot complete, None if it can."""
-        if self.gone and stored.sync and not self.min_workers:
+        if self.workers.gone and stored.sync and not self.workers.min_workers:
             for part in self._updated_with(stored, chunk):
                 for rank in self._missing(stored, part, JOINT):
-                    if rank in self.gone:
-                        return _gone_error(stored, part, self.gone[rank])
+                    if rank in self.workers.gone:
+                        return _gone_error(stored, part, self.workers.gone[rank])
         return None
 
     def install(self, optimizer: Optimizer[Any], keys: Iterable[StoredKey]) -> None:
@@ -303,7 +276,7 @@ class Updates:
         """The sum of the next round, which is complete, or why it is void."""
         number = chunk.done[whose] + 1
         open_round = chunk.open.get((whose, number))
-        if open_round is None:  # those in the places of lost workers begin after this round
+        if open_round is None:  # the round waits for nobody
             return PeerLostError(f"key {stored.key!r}: all workers were lost before one pushed round {number}")
         if open_round.total is not None:
             return open_round.total
@@ -316,8 +289,9 @@ class Updates:
             open_round.total = total = open_round.finish(rule is not None or stored.average)
             if whose == JOINT and (stored.average or (rule is not None and rule.mean)):
                 open_round.total = _divided(total, len(open_round.ranks))
-            elif whose == JOINT and stored.extrapolated and len(open_round.ranks) < self.num_workers:
-                open_round.total = (total * (self.num_workers / len(open_round.ranks))).astype(total.dtype, copy=False)
+            elif whose == JOINT and stored.extrapolated and len(open_round.ranks) < self.workers.count:
+                factor = self.workers.count / len(open_round.ranks)
+                open_round.total = (total * factor).astype(total.dtype, copy=False)
         if open_round.increments is not None:
             chunk.increments[whose] = open_round.increments
         return open_round.total

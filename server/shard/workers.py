@@ -1,19 +1,33 @@
-"""Which workers are out, and which processes have taken the places of lost ones, as one server knows it. Pure."""
+"""Whose pushes one server waits for, while workers are lost and other processes take their places. Pure.
+
+Without `min_workers`, every round needs every worker. With it, rounds go on without a lost worker while at least so
+many are left. The process that takes its place has a higher `life` number, by which the server tells it from its
+predecessor, should that wake up. Nobody waits for the newcomer until it enters the rounds of a key, which it does just
+before its first push (`kvstore/dist/assign`).
+"""
 
 from __future__ import annotations
 
+import math
+
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Assign, Declare, Gone, Message, Pull, Push, ReadState, WriteState
-from kvstore.terms import Role
+from kvstore.terms import Key, Role
 
 
 class Workers:
-    """Workers by rank. `gone` has those that are out."""
+    """The `count` workers of the job, by rank. `gone` has those that are out."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.min_workers = 0
         self.gone: dict[int, Gone] = {}
+        self._vacant: set[int] = set()
+        """Ranks that are out, and for which no newcomer has entered: new keys do not wait for them."""
+        self._counts_from: dict[Key, dict[int, float]] = {}
+        """For each key, the round from which a rank that was lost counts again; infinity until it has entered."""
         self._successors: dict[int, tuple[int, str]] = {}
-        """Who has taken the place of a lost worker: its life (see `Start`) and its address."""
+        """The life and the address of each process that has taken the place of a lost worker."""
 
     def lose(self, gone: Gone) -> bool:
         """Note that a worker is out. False if that is known, or if another process has its place."""
@@ -21,6 +35,7 @@ class Workers:
         if gone.rank in self.gone or gone.life < life:
             return False
         self.gone[gone.rank] = gone
+        self._vacate(gone.rank)
         return True
 
     def replace(self, rank: int, life: int, sender: str) -> bool:
@@ -29,7 +44,33 @@ class Workers:
             return False
         self.gone.pop(rank, None)
         self._successors[rank] = life, sender
+        self._vacate(rank)
         return True
+
+    def _vacate(self, rank: int) -> None:
+        if self.min_workers:
+            self._vacant.add(rank)
+            for counts_from in self._counts_from.values():
+                counts_from[rank] = math.inf
+
+    def add_key(self, key: Key) -> None:
+        self._counts_from.setdefault(key, dict.fromkeys(self._vacant, math.inf))
+
+    def enter(self, rank: int, key: Key, after: int) -> None:
+        """Wait for the pushes of a newcomer from the round after `after` on."""
+        self._vacant.discard(rank)
+        self._counts_from[key][rank] = after + 1
+
+    def awaited(self, key: Key, number: int, there: set[int]) -> list[int]:
+        """Return the ranks that round `number` of a key needs beside those that are `there`."""
+        absent = [rank for rank in range(self.count) if rank not in there]
+        counts_from = self._counts_from.get(key)
+        if not (absent and counts_from):
+            return absent
+        lost = sum(first == math.inf for first in counts_from.values())
+        if self.count - lost < self.min_workers:  # too few are left: wait for everybody
+            return absent
+        return [rank for rank in absent if number >= counts_from.get(rank, 0)]
 
     def has_place(self, rank: int, sender: str) -> bool:
         """Whether this process, which took the place of a lost one, still has it."""

@@ -205,7 +205,7 @@ class DistState:
             if _has_increments(header.arrays.get(key.key, ())):
                 self._check_increments(path, key.key, arrays, header.extra.get(WORKERS))
             encoder = encoders[key.key] = filled_encoder(file, key.new_encoder(), arrays)
-            # Who took the place of a lost worker does not load: then all go on counting as they did.
+            # Unless every rank loads, all go on counting as they did, so that they count alike.
             encoder.earlier = rounds.get(key.key, 0) - key.round if self._all_here else key.encoder.earlier
         return encoders
 

@@ -88,6 +88,21 @@ def test_newcomer_takes_the_lost_rank_and_counts_from_the_next_round(cluster: An
     assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{7.0}] * 3
 
 
+def test_newcomer_counts_on_a_server_that_gets_its_first_chunk_later(make_cluster: MakeCluster) -> None:
+    """That server had not heard of the entry, and summed without the newcomer."""
+    cluster = make_cluster(workers=2, servers=2, min_workers=1)
+    cluster.init("w", np.zeros(1, np.float32))
+    first, lost = cluster.workers
+    cluster.simulator.kill(lost.name)
+    cluster.simulator.run(DEATH)
+    newcomer = cluster.workers[1] = join(cluster, lost)
+    newcomer.enter("w", lost)
+    cluster.init("w", np.zeros(ELEMENTS, np.float32), epoch=2)
+    pulls = push_and_pull([first])
+    cluster.simulator.run(1.0)
+    assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{3.0}] * 2
+
+
 def test_newcomer_enters_at_one_round_on_all_servers(cluster: Any) -> None:
     """Also if one of them has more of the others' pushes than the other has."""
     first, lost, third = cluster.workers

@@ -21,13 +21,14 @@ from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.workers import Workers
 
 SGD, ADAM = spec_to_json(make_spec("sgd", learning_rate=0.5)), spec_to_json(make_spec("adam"))
 
 
 @pytest.fixture
 def installed() -> InstalledOptimizer:
-    return InstalledOptimizer(Updates(2, {}))
+    return InstalledOptimizer(Updates(Workers(2)))
 
 
 def test_rank_0_installs_and_the_others_are_compared(installed: InstalledOptimizer) -> None:

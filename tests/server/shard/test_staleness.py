@@ -11,6 +11,7 @@ from kvstore.network.messages import Gone
 from kvstore.server.shard.staleness import MOST, Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.updates import Updates
+from kvstore.server.shard.workers import Workers
 from kvstore.terms import OnStale, Role
 
 
@@ -75,6 +76,8 @@ def test_who_is_waited_for(change: dict[str, Any], expected: dict[int, int]) -> 
     chunk.done.update({0: 5, 1: 2, 3: 3})
     for name, value in change.items():
         setattr(key, name, value)
-    assert Updates(4, {}).behind(key, chunk, 0) == expected
+    assert Updates(Workers(4)).behind(key, chunk, 0) == expected
     gone = {rank: Gone(Role.WORKER, rank, True) for rank in (1, 2)}
-    assert Updates(4, gone).behind(key, chunk, 0) == {}
+    workers = Workers(4)
+    workers.gone = gone
+    assert Updates(workers).behind(key, chunk, 0) == {}

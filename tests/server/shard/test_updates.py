@@ -15,6 +15,7 @@ from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer, OptimizerParams, create_optimizer, make_spec
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
+from kvstore.server.shard.workers import Workers
 from kvstore.terms import Role
 from tests.simulator.invariants import check_key
 
@@ -49,7 +50,7 @@ class Harness:
     """A key of some chunks and the updates of two workers."""
 
     def __init__(self, *chunks: int, sync: bool = True, dtype: Any = np.float32, **facts: Any) -> None:
-        self.updates = Updates(2, {})
+        self.updates = Updates(Workers(2))
         self.dtype = np.dtype(dtype)
         fields = {"average": False, "on_one_server": False, **facts}
         self.stored = StoredKey("w", (sum(chunks),), self.dtype, sum(chunks), sync, **fields)
@@ -99,7 +100,7 @@ def test_a_sum_stays_where_it_was_made(codec: str, data: bytes) -> None:
         return made[-1]
 
     harness = Harness(20_000)
-    harness.updates = Updates(2, {}, empty)
+    harness.updates = Updates(Workers(2), empty)
     meta: dict[str, Any] = {"threshold": 1.0} if codec == "2bit" else {}
     chunk = harness.stored.chunks[0]
     for rank in range(2):
@@ -127,7 +128,7 @@ def test_average(dtype: str, pushed: float, expected: float) -> None:
 
 def test_average_over_more_workers_than_the_type_can_count() -> None:
     harness = Harness(1, dtype="int8", average=True)
-    harness.updates = Updates(300, {})
+    harness.updates = Updates(Workers(300))
     for rank in range(300):
         harness.push(rank, 1, 1 if rank < 50 else 0)
     assert harness.values() == [[0]]
@@ -360,7 +361,7 @@ def test_rounds_are_completed_without_a_lost_worker(on_one_server: bool, average
     harness.push(1, 1, 2.0)
     harness.push(0, 1, 4.0, chunk=1)
     harness.push(0, 3, 1.0)
-    harness.updates.gone = {1: LOST}
+    harness.updates.workers.gone = {1: LOST}
     harness.updates.complete_without_gone(harness.stored)
     check_key(harness.stored, harness.updates)
     assert harness.values() == [[3.0, 3.0] if average else [6.0, 6.0], [4.0]]
@@ -376,14 +377,15 @@ def test_a_rule_for_means_gets_that_of_the_workers_that_contributed() -> None:
         harness.push(0, 1, 4.0)
         harness.push(1, 1, 2.0)
         harness.push(0, 1, 4.0, chunk=1)
-        harness.updates.gone = {1: LOST}
+        harness.updates.workers.gone = {1: LOST}
         harness.updates.complete_without_gone(harness.stored)
         assert harness.values() == [[-3.0], [-4.0]]
 
 
 def test_rounds_that_lack_a_living_worker_stay_open() -> None:
     harness = Harness(2)
-    harness.updates = Updates(3, {2: LOST})
+    harness.updates = Updates(Workers(3))
+    harness.updates.workers.gone = {2: LOST}
     harness.push(0, 1, 1.0)
     harness.updates.complete_without_gone(harness.stored)
     assert harness.updates.missing(harness.stored, harness.stored.chunks[0]) == [1, 2]
