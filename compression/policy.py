@@ -89,10 +89,11 @@ class CompressionPolicy:
             return None
         return make_codec(pull)
 
-    @property
-    def encodes_pulls(self) -> bool:
-        """Whether values of some keys may travel encoded."""
-        return any(params.pull != "none" for params in self.all_params())
+    def check_asynchronous(self, store: str) -> None:
+        """Raise ParameterError if this setting does not suit an asynchronous store."""
+        if any(params.pull != "none" for params in self.all_params()):
+            allowed = f"'none' on {store!r}: its workers never hold the same value, to which others could be added"
+            raise parameter_error("pull", "a codec", allowed)
 
     def check_workers(self, workers: int, outlasts: bool = False) -> None:
         """Refuse codecs for one worker where there are several, and those that need all of them where the job

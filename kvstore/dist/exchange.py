@@ -142,7 +142,7 @@ def _pull(destination: Destination, chunk: int, priority: int) -> Pull:
         entry=key.pull_entry(chunk),
         target=destination.chunk(chunk),
         priority=priority,
-        copy=key.copy,
+        receiver=key.receiver,
         counters=key.counters,
     )
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from msgspec import structs
 
 from kvstore.compression.codec import Context, Payload
 from kvstore.compression.copies import add_difference
@@ -26,6 +27,20 @@ from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType, NDArray
 
 
+class Receiver:
+    """Asks for the chunks of a key and reads the answers. This one takes raw values; `HeldCopy` takes any."""
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return what to send for a pull, at the moment when it leaves."""
+        return entry
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        """Return the bytes of the chunk that has arrived. Raises ProtocolError."""
+        if value.codec != "none":
+            raise _refused(value, f"it has {frame_bytes(frame)} bytes of {value.codec}, but was asked for raw")
+        return np.frombuffer(frame, np.uint8)
+
+
 @dataclass(eq=False)
 class DistKey:
     """One key of one worker.
@@ -35,8 +50,8 @@ class DistKey:
 
     `asked` is the latest round that a pull was for, and `heard` the one up to which this worker knows of void rounds
     (`dist/exchange` has an example). `void` says that the encoder still holds a part of the gradient of such a round.
-    `copy` is this worker's copy of the value, where values travel encoded. `entered` is False for a worker in the place
-    of a lost one, until servers wait for its pushes; it pulls the values of now. `sent_as`: bytes pushed, by codec.
+    `entered` is False while servers do not wait for this worker's pushes yet (`dist/assign`); it then pulls the values
+    as they are. `sent_as` counts the pushed bytes by codec.
     """
 
     key: Key
@@ -59,7 +74,7 @@ class DistKey:
     extrapolated: bool = False
     counters: Counters = field(default_factory=Counters)
     sent_as: dict[str, int] = field(default_factory=dict)
-    copy: HeldCopy | None = None
+    receiver: Receiver = field(default_factory=Receiver)
 
     def __post_init__(self) -> None:
         self.elements = math.prod(self.template.shape)
@@ -81,9 +96,9 @@ class DistKey:
     def follow(self, policy: CompressionPolicy | None) -> None:
         """Keep a copy of the value if this setting lets it travel encoded."""
         if policy is None or policy.pull_codec_for(self.key, self.elements, self.dtype) is None:
-            self.copy = None
-        elif self.copy is None:
-            self.copy = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
+            self.receiver = Receiver()
+        elif not isinstance(self.receiver, HeldCopy):
+            self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
 
     @property
     def rounds_in_all(self) -> int:
@@ -215,7 +230,7 @@ def listed(keys: Sequence[DistKey]) -> str:
     return f"key {names}" if len(keys) == 1 else f"{len(keys)} keys ({names}{', ...' if len(keys) > 3 else ''})"
 
 
-class HeldCopy:
+class HeldCopy(Receiver):
     """What a worker holds of a key whose values travel encoded: flat, in the key's dtype, with each chunk's version.
 
     Users change the arrays that they pull into, and an encoded value is a difference to the one before. So the worker
@@ -233,6 +248,9 @@ class HeldCopy:
         """The version of a chunk that is here, 0 for none."""
         return self._versions.get(chunk, 0)
 
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        return structs.replace(entry, held=self.version(entry.chunk))
+
     def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
         """Bring a chunk to the version that has arrived; return its bytes.
 
@@ -246,23 +264,24 @@ class HeldCopy:
             return copy.view(np.uint8)
         if value.codec == "none":
             if frame_bytes(frame) != copy.nbytes:
-                raise self._refused(value, f"it has {frame_bytes(frame)} bytes, raw are {copy.nbytes}")
+                raise _refused(value, f"it has {frame_bytes(frame)} bytes, raw are {copy.nbytes}")
             copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
         elif value.base not in (0, held):
-            raise self._refused(value, f"it is to be added to version {value.base}, here is {held}")
+            raise _refused(value, f"it is to be added to version {value.base}, here is {held}")
         else:
             try:
                 codec = codec_named(value.codec)
             except UnknownNameError as error:
-                raise self._refused(value, str(error)) from None
+                raise _refused(value, str(error)) from None
             context = Context(self._key, copy.size, chunk, start, dtype=copy.dtype)
             add_difference(copy, codec, Payload(frame, value.meta), context, from_zero=not value.base)
         self._versions[chunk] = value.version
         return copy.view(np.uint8)
 
-    def _refused(self, value: ValueEntry, reason: str) -> ProtocolError:
-        text = f"the pulled value of key {self._key!r}, chunk {value.asked.chunk}, is refused: {reason}"
-        return ProtocolError(text, key=self._key)
+
+def _refused(value: ValueEntry, reason: str) -> ProtocolError:
+    text = f"the pulled value of key {value.asked.key!r}, chunk {value.asked.chunk}, is refused: {reason}"
+    return ProtocolError(text, key=value.asked.key)
 
 
 def collect(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from kvstore.dist.key import HeldCopy
+from kvstore.dist.key import Receiver
 from kvstore.errors import KVStoreError, ProtocolError
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import Send, server_address
@@ -103,14 +103,14 @@ class Push:
 class Pull:
     """A part: one chunk from one server into `target`, a flat uint8 view of where it goes.
 
-    `copy` is what this worker holds of the key, where its values travel encoded. `counters` are those of the key.
+    `receiver` and `counters` are those of the key.
     """
 
     server: int
     entry: ChunkEntry
     target: npt.NDArray[np.uint8]
     priority: int = 0
-    copy: HeldCopy | None = None
+    receiver: Receiver = field(default_factory=Receiver)
     counters: Counters = field(default_factory=Counters)
     operation: Operation = field(init=False)
     """What waits for the value; set when it is submitted."""
@@ -120,9 +120,8 @@ class Pull:
         return self.target.size
 
     def ask(self) -> ChunkEntry:
-        """What to send: it says which version this worker holds by now."""
-        if self.copy is not None:
-            self.entry = msgspec.structs.replace(self.entry, held=self.copy.version(self.entry.chunk))
+        """Return the entry to send, which the answer will repeat."""
+        self.entry = self.receiver.ask(self.entry)
         return self.entry
 
     def take(self, value: ValueEntry, frame: Frame) -> None:
@@ -132,10 +131,9 @@ class Pull:
             ProtocolError, PayloadError: it does not fit; nothing was written.
         """
         self.counters.pulled_bytes += frame_bytes(frame)
-        data = np.frombuffer(frame, np.uint8) if self.copy is None else self.copy.take(value, frame)
-        if data.size != self.target.size or (self.copy is None and value.codec != "none"):
-            encoded = "" if value.codec == "none" else f" of {value.codec}"
-            text = f"chunk {value.asked.chunk} of key {value.asked.key!r} came with {data.size} bytes{encoded}"
+        data = self.receiver.take(value, frame)
+        if data.size != self.target.size:
+            text = f"chunk {value.asked.chunk} of key {value.asked.key!r} came with {data.size} bytes"
             raise ProtocolError(f"{text}, expected are {self.target.size}", key=value.asked.key)
         self.target[:] = data
 

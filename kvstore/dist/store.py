@@ -14,7 +14,6 @@ from functools import partial
 from os import PathLike
 from typing import Any
 
-from kvstore.compression.codec import parameter_error
 from kvstore.compression.encoder import Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
@@ -275,9 +274,8 @@ class DistStore(KVStore):
     ) -> None:
         policy = CompressionPolicy.parse(params, per_key)
         policy.check_workers(self.num_workers, self._member.min_workers > 0)
-        if policy.encodes_pulls and not self._sync:
-            allowed = f"'none' on {self.type!r}: its workers never hold the same value, to which others could be added"
-            raise parameter_error("pull", "a codec", allowed)
+        if not self._sync:
+            policy.check_asynchronous(self.type)
         warm_up(policy, announce=self.rank == 0)
         with self._opened():
             for key in self._keys.values():

@@ -1,4 +1,4 @@
-"""How a chunk gets its next value where workers are sent differences. Pure.
+"""A server's side of compressed pulls: how a chunk gets its next value, and what a worker is sent of it. Pure.
 
 `chunk.value` is what every worker holds, and what the key's value is. Each round one encoding q of what workers lack is
 made for all of them:
@@ -15,20 +15,48 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvstore.compression.codec import Codec, Context
+from kvstore.compression.codec import Context
 from kvstore.compression.copies import add_difference, encode_difference
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.server.shard.aggregate import Array
-from kvstore.server.shard.stored import JOINT, Difference, StoredChunk
+from kvstore.server.shard.stored import JOINT, Difference, StoredChunk, StoredKey
+from kvstore.terms import Frame
+
+
+def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = True) -> None:
+    """Choose by the compression in force what encodes a key's values for workers.
+
+    Where values travel raw from now on, workers get the optimizer's value; with `flush` also what encoded sums have
+    left out.
+    """
+    before, stored.pull_codec = stored.pull_codec, None
+    if policy is not None and stored.sync:
+        stored.pull_codec = policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
+    if before is not None and stored.pull_codec is None:
+        for chunk in stored.chunks.values():
+            chunk.set_value(chunk.master, unsent=chunk.unsent if flush else None)
+
+
+def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]:
+    """Return the answer to a pull: what the worker lacks where that is known, else the raw value."""
+    if asked.held == chunk.version:
+        return ValueEntry(asked, chunk.version), b""
+    if chunk.difference is not None and asked.held >= 0 and chunk.difference.base in (0, asked.held):
+        codec, meta, frame, base = chunk.difference
+        return ValueEntry(asked, chunk.version, codec, meta, base), frame
+    return ValueEntry(asked, chunk.version), chunk.value.view(np.uint8).data
 
 
 @np.errstate(all="ignore")  # what is not finite travels raw
-def publish(chunk: StoredChunk, master: Array, codec: Codec | None, is_sum: bool) -> None:
+def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) -> None:
     """Give the chunk its next value, raw without a codec, and where that is smaller or the only way.
 
-    `master`: the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
+    `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
     """
     if is_sum and chunk.unsent is not None:
         master = master + chunk.unsent
+    codec = stored.pull_codec
     if codec is None:
         chunk.set_value(master)
         return

@@ -39,6 +39,7 @@ from kvstore.network.messages import (
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
+from kvstore.server.shard.publish import follow, value_for
 from kvstore.server.shard.state import read_state, write_state
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey, check_assignment, check_declaration, new_key
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
@@ -108,7 +109,7 @@ class Shard:
                 self._policy = policy_from_json(params)  # refused here, not at the first push
                 self.compression = None if self._policy is None else params
                 for stored in self.stored.values():
-                    self._choose_pull_codec(stored, message.flush)
+                    follow(stored, self._policy, message.flush)
                 self._out.done(sender, message.sequence)
             case messages.WriteState():
                 write_state(message, frames, *self._find(message.key, message.chunk), self._updates.optimizer)
@@ -195,7 +196,7 @@ class Shard:
         if not done or self._updates.behind(stored, chunk, rank):
             return partial(self._late_pull, message, entry)
         chunk.seen[rank] = chunk.step
-        value, frame = chunk.answer(entry)
+        value, frame = value_for(chunk, entry)
         stored.pulled_bytes += frame_bytes(frame)
         self._out.value(sender, value, frame)
         return None
@@ -212,19 +213,6 @@ class Shard:
             lacks = self._updates.waiting_text(*found, message.rank, entry.round)
         text = f"pull of key {entry.key!r} waited {message.timeout:.1f} s on the server: {lacks}"
         return OperationTimeoutError(text, key=entry.key)
-
-    def _choose_pull_codec(self, stored: StoredKey, flush: bool = True) -> None:
-        """Choose by the compression in force what encodes a key's values for workers, None for raw.
-
-        Where values travel raw from now on, workers get the optimizer's own; with `flush` also what encoded sums have
-        left out.
-        """
-        before, stored.pull_codec = stored.pull_codec, None
-        if self._policy is not None and stored.sync:
-            stored.pull_codec = self._policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
-        if before is not None and stored.pull_codec is None:
-            for chunk in stored.chunks.values():
-                chunk.set_value(chunk.master, unsent=chunk.unsent if flush else None)
 
     # --- keys -----------------------------------------------------------------------------------------------------
 
@@ -263,7 +251,7 @@ class Shard:
         reshaped = stored is None or (stored.shape, stored.dtype, stored.on_one_server) != form
         if stored is None or reshaped:
             stored = self.stored[entry.key] = new_key(entry)
-            self._choose_pull_codec(stored)
+            follow(stored, self._policy)
             self.workers.add_key(entry.key)
         value = np.frombuffer(frame, np.uint8).copy().view(dtype)
         master = value.astype(accumulator(dtype), copy=False)

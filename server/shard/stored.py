@@ -13,7 +13,7 @@ import numpy as np
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, KVStoreError, MismatchError, ProtocolError
-from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, KeyStatus, ValueEntry
+from kvstore.network.messages import AssignEntry, KeyEntry, KeyStatus
 from kvstore.server.shard.aggregate import Aggregate, Array
 from kvstore.terms import Frame, Key, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
@@ -100,15 +100,6 @@ class StoredChunk:
         self.version += 1
         self.difference = difference
         self.unsent = unsent
-
-    def answer(self, asked: ChunkEntry) -> tuple[ValueEntry, Frame]:
-        """The value for a worker: what it lacks where that is known, else all of it, raw."""
-        if asked.held == self.version:
-            return ValueEntry(asked, self.version), b""
-        if self.difference is not None and asked.held >= 0 and self.difference.base in (0, asked.held):
-            codec, meta, frame, base = self.difference
-            return ValueEntry(asked, self.version, codec, meta, base), frame
-        return ValueEntry(asked, self.version), self.value.view(np.uint8).data
 
 
 @dataclass(eq=False)

@@ -305,7 +305,7 @@ class Updates:
         chunk = chunks[0]
         rule = self._rule(stored)
         if rule is None:
-            publish(chunk, total, stored.pull_codec, is_sum=True)
+            publish(stored, chunk, total, is_sum=True)
             chunk.step += 1
             return None
         factor = self.staleness.factor(stored, chunks, whose)
@@ -326,7 +326,7 @@ class Updates:
             if together:
                 stored.state = state
             for part in chunks:
-                publish(part, new[part.span] if together else new, stored.pull_codec, is_sum=False)
+                publish(stored, part, new[part.span] if together else new, is_sum=False)
                 part.state = {name: array[part.span] for name, array in state.items()} if together else state
         except Exception as error:  # own rules run here: whatever they raise is the pushing users' to see
             text = f"the optimizer failed on key {stored.key!r}: {type(error).__name__}: {error}"

@@ -1,6 +1,7 @@
 """What a server keeps: values that are replaced, never written; complete keys, and which assignments are refused."""
 
 from __future__ import annotations
+from kvstore.server.shard.publish import value_for
 
 from collections.abc import Callable
 from typing import Any
@@ -28,11 +29,11 @@ def key() -> StoredKey:
 def test_publishing_replaces_the_value() -> None:
     chunk = make_chunk()
     asked = ChunkEntry("w", 0, 1, 1)
-    before, (entry, frame) = chunk.value, chunk.answer(asked)
+    before, (entry, frame) = chunk.value, value_for(chunk, asked)
     chunk.set_value(np.array([1, 2], np.float32))
     assert (before.tolist(), bytes(frame)) == ([0.0, 0.0], bytes(8))
     assert chunk.value is chunk.master
-    later, frame = chunk.answer(asked)
+    later, frame = value_for(chunk, asked)
     assert bytes(frame) == np.array([1, 2], "<f4").tobytes()
     assert (entry.codec, later.codec, later.asked) == ("none", "none", asked)
     assert later.version != entry.version
