@@ -413,20 +413,6 @@ class AskStatus(Tagged, frozen=True, kw_only=True, tag="ask_status"):
     keys: bool = False
 
 
-class KeyStatus(Entry, frozen=True):
-    """What a server holds of one key. `rounds`: applied, least over its chunks. `sent_share`: of what was pushed.
-    `pulled_bytes`: sent to workers as its values."""
-
-    key: Key
-    chunks: Count
-    elements: Count
-    rounds: Count
-    raw_bytes: Count
-    received_bytes: Count
-    sent_share: float = 1.0
-    pulled_bytes: Count = 0
-
-
 class ProcessStatus(Entry, frozen=True):
     """What the scheduler knows of one process. `state`: joining, active, lost or left; of a gossip worker
     that is active, its phase. `report`: its latest."""
@@ -442,8 +428,11 @@ class ProcessStatus(Entry, frozen=True):
 
 
 class Status(Tagged, frozen=True, kw_only=True, tag="status"):
-    """Answer to AskStatus. Totals are bytes since the start; `staleness`: (updates old, asynchronous pushes);
-    `user_state`: as the last snapshot has it."""
+    """The answer to AskStatus.
+
+    `totals` has a server's numbers by name, and `per_key` has those of its `keys`, a column for each name.
+    `staleness` counts asynchronous pushes by their age in updates. `user_state` is that of the last snapshot.
+    """
 
     sequence: Count
     role: Role
@@ -452,7 +441,8 @@ class Status(Tagged, frozen=True, kw_only=True, tag="status"):
     num_workers: Count
     num_servers: Count
     processes: list[ProcessStatus] = []
-    keys: list[KeyStatus] = []
+    keys: list[Key] = []
+    per_key: dict[str, list[Number]] = {}
     totals: dict[str, Number] = {}
     optimizer: str | None = None
     compression: str | None = None

@@ -180,21 +180,22 @@ class ServerMachine(MemberMachine):
         return Report(staleness=ages) if ages else None
 
     def _status(self, message: messages.AskStatus) -> messages.Status:
-        keys = self.shard.key_statuses()
+        keys = [stored.status() for stored in self.shard.stored.values()]
         summed = ("elements", "raw_bytes", "received_bytes", "pulled_bytes")
-        sums = {name: sum(getattr(key, name) for key in keys) for name in summed}
+        sums = {name: sum(key[name] for key in keys) for name in summed}
         totals: dict[str, int | float] = {
             "keys": len(keys),
             **sums,
-            "sent_share": sum(key.sent_share * key.raw_bytes for key in keys) / max(sums["raw_bytes"], 1),
-            "rounds": max((key.rounds for key in keys), default=0),
+            "sent_share": sum(key["sent_share"] * key["raw_bytes"] for key in keys) / max(sums["raw_bytes"], 1),
+            "rounds": max((key["rounds"] for key in keys), default=0),
             "dropped_pushes": self.shard.staleness.dropped,
             "scaled_pushes": self.shard.staleness.scaled,
         }
+        per_key = {name: [key[name] for key in keys] for name in keys[0]} if keys and message.keys else {}
         return messages.Status(
             sequence=message.sequence, role=Role.SERVER, rank=self.member.rank or 0, job=self.member.job,
             num_workers=self._config.num_workers, num_servers=self._config.num_servers,
-            keys=keys if message.keys else [], totals=totals,
+            keys=list(self.shard.stored) if message.keys else [], per_key=per_key, totals=totals,
             optimizer=self.shard.optimizer, compression=self.shard.compression,
             staleness=self.shard.staleness.histogram(), user_state=self._snapshots.user_state,
         )  # fmt: skip

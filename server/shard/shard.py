@@ -32,11 +32,9 @@ from kvstore.network.messages import (
     DeclaredEntry,
     Gone,
     KeyEntry,
-    KeyStatus,
     Message,
     PushEntry,
 )
-from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.publish import follow, value_for
@@ -140,10 +138,6 @@ class Shard:
             self._updates.advance_key(stored)
         self._waiting.retry_all()
 
-    def key_statuses(self) -> list[KeyStatus]:
-        """What `kvstore-server status` shows of each key."""
-        return [stored.status() for stored in self.stored.values()]
-
     # --- pushes and pulls -----------------------------------------------------------------------------------------
 
     @np.errstate(all="ignore")  # whether infinity may come here is decided where gradients enter
@@ -197,7 +191,7 @@ class Shard:
             return partial(self._late_pull, message, entry)
         chunk.seen[rank] = chunk.step
         value, frame = value_for(chunk, entry)
-        stored.pulled_bytes += frame_bytes(frame)
+        stored.count_pull(frame)
         self._out.value(sender, value, frame)
         return None
 

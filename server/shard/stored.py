@@ -13,9 +13,10 @@ import numpy as np
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, KVStoreError, MismatchError, ProtocolError
-from kvstore.network.messages import AssignEntry, KeyEntry, KeyStatus
+from kvstore.network.messages import AssignEntry, KeyEntry
+from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Aggregate, Array
-from kvstore.terms import Frame, Key, OnStale
+from kvstore.terms import Frame, Key, Number, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.dtypes import named_dtype
 
@@ -160,13 +161,20 @@ class StoredKey:
         self.received_bytes += payload.nbytes
         self.sent.count(codec, payload, context)
 
-    def status(self) -> KeyStatus:
-        elements = sum(chunk.value.size for chunk in self.chunks.values())
-        rounds = min((min(chunk.done.values(), default=0) for chunk in self.chunks.values()), default=0)
-        return KeyStatus(
-            key=self.key, chunks=len(self.chunks), elements=elements, rounds=rounds, raw_bytes=self.raw_bytes,
-            received_bytes=self.received_bytes, sent_share=self.sent.share, pulled_bytes=self.pulled_bytes,
-        )  # fmt: skip
+    def count_pull(self, frame: Frame) -> None:
+        self.pulled_bytes += frame_bytes(frame)
+
+    def status(self) -> dict[str, Number]:
+        """Return the numbers that `kvstore-server status` has of this key. `rounds` are those of its slowest chunk."""
+        return {
+            "chunks": len(self.chunks),
+            "elements": sum(chunk.value.size for chunk in self.chunks.values()),
+            "rounds": min((min(chunk.done.values(), default=0) for chunk in self.chunks.values()), default=0),
+            "raw_bytes": self.raw_bytes,
+            "received_bytes": self.received_bytes,
+            "sent_share": self.sent.share,
+            "pulled_bytes": self.pulled_bytes,
+        }
 
 
 MAX_ELEMENTS = 2**62

@@ -57,6 +57,9 @@ def status_json(job: JobStatus) -> str:
 
 def _named(value: Any) -> Any:
     """Return messages as dictionaries with field names, which some messages leave out on the wire."""
+    if isinstance(value, Status):
+        value = msgspec.structs.asdict(value) | {"keys": _key_rows(value)}
+        del value["per_key"]
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.asdict(value)
     if isinstance(value, dict):
@@ -184,13 +187,19 @@ def _staleness(job: JobStatus) -> Table:
     return shown
 
 
+def _key_rows(status: Status) -> list[dict[str, Any]]:
+    """Return the name and the numbers of each key, which travel as columns."""
+    columns = {"key": status.keys, **status.per_key}
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=False)]
+
+
 def _keys(job: JobStatus) -> Table:
     shown = table("Keys", ("key",), ("server", "elements", "rounds", "received", "ratio", "not zero"))
-    rows = [(key, rank) for rank, answer in job.answers.items() for key in answer.keys]
-    for key, rank in sorted(rows, key=lambda row: (str(row[0].key), row[1])):
-        counts = (str(count) for count in (rank, key.elements, key.rounds))
-        sizes = size(key.received_bytes), ratio(key.raw_bytes, key.received_bytes)
-        shown.add_row(plain(repr(key.key)), *counts, *sizes, percentage(key.sent_share, key.received_bytes))
+    rows = [(key, rank) for rank, answer in job.answers.items() for key in _key_rows(answer)]
+    for key, rank in sorted(rows, key=lambda row: (str(row[0]["key"]), row[1])):
+        counts = (str(count) for count in (rank, key["elements"], key["rounds"]))
+        sizes = size(key["received_bytes"]), ratio(key["raw_bytes"], key["received_bytes"])
+        shown.add_row(plain(repr(key["key"])), *counts, *sizes, percentage(key["sent_share"], key["received_bytes"]))
     return shown
 
 

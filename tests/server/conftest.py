@@ -368,7 +368,7 @@ class ShardHarness:
         return self.send(rank, SetOptimizer(sequence=self.next(), rank=rank, turn=turn, spec=spec, timeout=10.0))
 
     def stored_keys(self) -> list[Any]:
-        return [status.key for status in self.shard.key_statuses()]
+        return list(self.shard.stored)
 
     def tick(self, now: float) -> list[str]:
         self.now = now

@@ -119,7 +119,7 @@ def test_small_models_are_spread_over_all_servers(make_job: MakeJob) -> None:
 
     for pulled in job.parallel(work):
         assert all((pulled[name] == 3).all() for name in shapes)
-    held = [sum(key.elements for key in machine.shard.key_statuses()) for machine in job.machines]
+    held = [sum(key.status()["elements"] for key in machine.shard.stored.values()) for machine in job.machines]
     assert sum(held) == 203_530 and max(held) <= 1.25 * sum(held) / 4, held
 
 
@@ -128,7 +128,7 @@ def test_keys_made_together_are_placed_by_size(make_job: MakeJob) -> None:
     job = make_job(1, 2)
     sizes = {"b1": 100, "b2": 100, "w": 200}
     job.stores[0].init([*sizes], [np.zeros(size, np.float32) for size in sizes.values()])
-    held = [sorted(key.key for key in machine.shard.key_statuses()) for machine in job.machines]
+    held = [sorted(machine.shard.stored) for machine in job.machines]
     assert sorted(held) == [["b1", "b2"], ["w"]]
 
 

@@ -66,8 +66,12 @@ def test_status_tells_totals_and_keys(make_cluster: MakeCluster) -> None:
         "scaled_pushes": 0,
     }
     assert '"name":"test"' in str(told.optimizer)
-    (key,) = status(machine, keys=True).keys
-    assert (key.key, key.chunks, key.elements, key.rounds, key.raw_bytes) == ("w", 2, 100, 1, 800)
+    told = status(machine, keys=True)
+    assert told.keys == ["w"]
+    assert told.per_key == {
+        "chunks": [2], "elements": [100], "rounds": [1], "raw_bytes": [800], "received_bytes": [received],
+        "sent_share": [1.0], "pulled_bytes": [800],
+    }  # fmt: skip
 
 
 def test_status_before_the_job_has_started(make_cluster: MakeCluster) -> None:

@@ -60,7 +60,7 @@ def test_repeated_push_is_acknowledged_and_not_applied(w: Any) -> None:
     w.push(1, "w", 1, f(1, 1))
     assert w.push(1, "w", 1, f(9, 9)) == ["w1 ack 5"]
     assert w.pull(0, "w", 1) == ["w0 w@1 [2.0, 2.0]"]
-    assert w.shard.key_statuses()[0].rounds == 1
+    assert w.shard.stored["w"].status()["rounds"] == 1
 
 
 def test_average(w: Any) -> None:
@@ -119,7 +119,7 @@ def test_failure_of_a_pushed_chunk_comes_before_the_acknowledgement(
     failed, acknowledged = w.push(0, key, number, value)
     assert failed.startswith(f"w0 failed 2: {error}")
     assert acknowledged == "w0 ack 2"
-    assert w.shard.key_statuses()[0].received_bytes == 0
+    assert w.shard.stored["w"].status()["received_bytes"] == 0
 
 
 def test_good_chunks_of_a_message_stand_beside_bad_ones(w: Any) -> None:

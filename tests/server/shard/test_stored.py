@@ -1,7 +1,6 @@
 """What a server keeps: values that are replaced, never written; complete keys, and which assignments are refused."""
 
 from __future__ import annotations
-from kvstore.server.shard.publish import value_for
 
 from collections.abc import Callable
 from typing import Any
@@ -13,6 +12,7 @@ from kvstore.compression.codec import Context, Payload
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, MismatchError, ProtocolError
 from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry
+from kvstore.server.shard.publish import value_for
 from kvstore.server.shard.stored import StoredChunk, StoredKey, check_assignment, check_declaration, new_key
 from kvstore.terms import OnStale
 
@@ -77,7 +77,7 @@ def test_bytes_are_counted() -> None:
     stored.count_push(codec_named("2bit"), two_bit, Context("w", 4))
     stored.count_push(codec_named("none"), raw, Context("w", 4))
     assert (stored.raw_bytes, stored.received_bytes) == (32, 20)
-    assert stored.status().sent_share == (1 + 4) / 8
+    assert stored.status()["sent_share"] == (1 + 4) / 8
 
 
 def test_creating_a_key_does_not_look_at_all_its_chunks_for_each(

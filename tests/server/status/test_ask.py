@@ -13,13 +13,13 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, KVStoreError, OperationTimeoutError, ProtocolError
-from kvstore.network.messages import AskStatus, Failed, KeyStatus, Message, ProcessStatus, Status
+from kvstore.network.messages import AskStatus, Failed, Message, ProcessStatus, Status
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, within
 from kvstore.terms import Failure, Role
 
-KEY = KeyStatus("w", 1, 1000, 5, 20000, 1250)
+KEY = "w"
 Answer: TypeAlias = Callable[[AskStatus], Message]
 
 

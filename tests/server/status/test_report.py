@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.compression.registry import describe, known_names
 from kvstore.errors import OperationTimeoutError
-from kvstore.network.messages import KeyStatus, ProcessStatus, Status
+from kvstore.network.messages import ProcessStatus, Status
 from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.server.status.ask import Finding, JobStatus
 from kvstore.server.status.report import (
@@ -34,7 +34,11 @@ SCHEDULER = Status(
 )  # fmt: skip
 SERVER = Status(
     sequence=1, role=Role.SERVER, rank=0, job="job-1", num_workers=2, num_servers=2,
-    keys=[KeyStatus("w[red]", 2, 1000, 7, 4_000_000, 250_000, 0.2151, 500_000), KeyStatus(5, 1, 10, 3, 0, 0)],
+    keys=["w[red]", 5],
+    per_key={
+        "chunks": [2, 1], "elements": [1000, 10], "rounds": [7, 3], "raw_bytes": [4_000_000, 0],
+        "received_bytes": [250_000, 0], "sent_share": [0.2151, 1.0], "pulled_bytes": [500_000, 0],
+    },
     totals={
         "keys": 2, "elements": 1010, "rounds": 7, "raw_bytes": 4_000_000, "received_bytes": 250_000,
         "sent_share": 0.215, "pulled_bytes": 500_000,
@@ -106,6 +110,11 @@ def test_status_json() -> None:
     process = found["scheduler"]["processes"][1]
     assert (process["role"], process["rank"], process["state"]) == ("server", 0, "active")
     assert found["servers"]["0"]["totals"]["received_bytes"] == 250_000
+    assert found["servers"]["0"]["keys"][1] == {
+        "key": 5, "chunks": 1, "elements": 10, "rounds": 3, "raw_bytes": 0, "received_bytes": 0, "sent_share": 1.0,
+        "pulled_bytes": 0,
+    }  # fmt: skip
+    assert "per_key" not in found["servers"]["0"]
     assert found["servers"]["1"] == {"error": "no answer within 5 s"}
 
 
