@@ -121,7 +121,7 @@ def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError) -> lis
 def _push(key: DistKey, chunk: EncodedChunk, priority: int) -> Push:
     key.counters.raw_bytes += chunk.raw_nbytes
     key.counters.sent_bytes += chunk.nbytes
-    key.sent_as[chunk.codec] = key.sent_as.get(chunk.codec, 0) + chunk.nbytes
+    key.sent_as[chunk.codec] += chunk.nbytes
     entry = PushEntry(
         key=key.key, chunk=chunk.index, round=key.round, codec=chunk.codec, meta=dict(chunk.payload.meta),
         whole=chunk.whole,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -73,7 +74,7 @@ class DistKey:
     average: bool = False
     extrapolated: bool = False
     counters: Counters = field(default_factory=Counters)
-    sent_as: dict[str, int] = field(default_factory=dict)
+    sent_as: Counter[str] = field(default_factory=Counter)
     receiver: Receiver = field(default_factory=Receiver)
 
     def __post_init__(self) -> None:

@@ -34,23 +34,13 @@ from kvstore.network.zmq import ZmqTransport
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.shard import Shard
-from kvstore.server.shard.snapshot import SnapshotWriter
+from kvstore.server.shard.snapshot import SnapshotWriter, at_once
 from kvstore.terms import Failure, Frame, Role
 from kvstore.values.checkpoint import in_a_hurry
 from kvstore.values.snapshot import Snapshot, resumed, short_name
 
 log = logging.getLogger("kvstore.server")
 Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
-
-
-def at_once(call: Callable[[], None]) -> Future[None]:
-    done: Future[None] = Future()
-    try:
-        call()
-        done.set_result(None)
-    except Exception as error:
-        done.set_exception(error)
-    return done
 
 
 class ServerMachine(MemberMachine):
@@ -71,7 +61,7 @@ class ServerMachine(MemberMachine):
         timer: Timer | None = None,
     ) -> None:
         self.member = member
-        self.shard = Shard(config, config.num_workers, new_array, timer)
+        self.shard = Shard(config, new_array, timer)
         self._config = config
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """What workers sent that heard of the start before this server: without the job's id it cannot answer them."""

@@ -56,15 +56,13 @@ JOB = "job"
 class Shard:
     """Keys of one server. `receive` and `tick` return what to send; KVStoreErrors are answers to the sender."""
 
-    def __init__(
-        self, config: Config, num_workers: int, new_array: NewArray = np.empty, timer: Timer | None = None
-    ) -> None:
+    def __init__(self, config: Config, new_array: NewArray = np.empty, timer: Timer | None = None) -> None:
         self._chunk_elements = config.chunk_elements
         self._num_servers = max(1, config.num_servers)
         self.stored: dict[Key, StoredKey] = {}
         self._definitions: dict[Key, KeyEntry] = {}
         """Rank 0's view of every key of the job, also of those that lie on other servers."""
-        self.workers = Workers(num_workers)
+        self.workers = Workers(config.num_workers)
         self._updates = Updates(self.workers, new_array, timer)
         self.staleness = self._updates.staleness
         self._optimizer = InstalledOptimizer(self._updates)
@@ -215,8 +213,9 @@ class Shard:
             raise ProtocolError(f"assignment by rank {message.rank}: values come from rank 0", rank=message.rank)
         if len(frames) != len(message.entries):
             raise ProtocolError(f"assignment of {len(message.entries)} chunks came with {len(frames)} frames")
+        needs_whole = self._updates.optimizer is not None and self._updates.optimizer.whole
         for entry, frame in zip(message.entries, frames, strict=True):
-            check_assignment(entry, frame, self.stored.get(entry.key), self._chunk_elements, self._updates.needs_whole)
+            check_assignment(entry, frame, self.stored.get(entry.key), self._chunk_elements, needs_whole)
 
     def _assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame]) -> Lack | None:
         pairs = zip(message.entries, frames, strict=True)

@@ -107,9 +107,15 @@ class SnapshotWriter:
 
 def _write(part: _Part) -> None:
     chunks, part.chunks = part.chunks, []  # memory is free again as soon as the file is there
+    at_once(partial(part.write, chunks), part.written)
+
+
+def at_once(call: Callable[[], None], outcome: Future[None] | None = None) -> Future[None]:
+    """Run a call in this thread, and put its outcome into a future, as an executor would."""
+    outcome = outcome or Future()
     try:
-        part.write(chunks)
+        call()
+        outcome.set_result(None)
     except Exception as error:
-        part.written.set_exception(error)
-    else:
-        part.written.set_result(None)
+        outcome.set_exception(error)
+    return outcome

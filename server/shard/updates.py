@@ -78,10 +78,6 @@ class Updates:
         self.optimizer: Optimizer[Any] | None = None
         self.staleness = Staleness()
 
-    @property
-    def needs_whole(self) -> bool:
-        return self.optimizer is not None and self.optimizer.whole
-
     def push(self, stored: StoredKey, chunk: StoredChunk, rank: int, entry: PushEntry, frame: Frame) -> None:
         """Take one encoded chunk, or why there is none; apply what it completes.
 

@@ -321,7 +321,7 @@ class ShardHarness:
     """A shard of two workers, whose node ids are 'w0' and 'w1'; what it sends, as short lines."""
 
     def __init__(self) -> None:
-        self.shard = Shard(Config(num_workers=2, num_servers=1, chunk_elements=64, message_bytes=1024), 2)
+        self.shard = Shard(Config(num_workers=2, num_servers=1, chunk_elements=64, message_bytes=1024))
         self.now = 100.0
         self.sequence = 0
         self.checked = True

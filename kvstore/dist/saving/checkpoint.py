@@ -26,14 +26,7 @@ from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
 from kvstore.dist.saving.chunk_states import read_states, write_key
 from kvstore.dist.settings import JobSettings
-from kvstore.errors import (
-    CheckpointError,
-    ConfigError,
-    KVStoreError,
-    MismatchError,
-    PeerLeftError,
-    PeerLostError,
-)
+from kvstore.errors import CheckpointError, ConfigError, KVStoreError, MismatchError, PeerLeftError, PeerLostError
 from kvstore.network.messages import Gone
 from kvstore.optimizer.saved import filled_encoder, load_state, note_rounds, save_state
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer

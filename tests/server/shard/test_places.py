@@ -36,7 +36,7 @@ def failure(actions: list[Action]) -> tuple[int | None, str, str]:
 
 
 def test_who_asks_early_is_told_when_all_of_its_keys_are_placed() -> None:
-    shard = Shard(Config(num_servers=3), 3)
+    shard = Shard(Config(num_workers=3, num_servers=3))
     assert shard.receive("b", locate("v", "w"), (), 0.0) == []
     assert places(shard.receive("a", place("w", server=2), (), 0.0)) == {"a": [2]}
     assert places(shard.receive("a", place("v"), (), 0.0)) == {"a": [1], "b": [1, 2]}
@@ -44,7 +44,7 @@ def test_who_asks_early_is_told_when_all_of_its_keys_are_placed() -> None:
 
 
 def test_a_broadcast_waits_for_its_definition_which_a_late_repeat_does_not_undo() -> None:
-    shard = Shard(Config(num_servers=3), 3)
+    shard = Shard(Config(num_workers=3, num_servers=3))
     shard.receive("a", place("w"), (), 0.0)
     assert shard.receive("b", locate("w", epoch=2), (), 0.0) == []
     assert places(shard.receive("a", place("w", epoch=2), (), 0.0)) == {"a": [1], "b": [1]}
@@ -53,7 +53,7 @@ def test_a_broadcast_waits_for_its_definition_which_a_late_repeat_does_not_undo(
 
 
 def test_a_wait_ends_with_its_deadline_or_with_rank_0() -> None:
-    shard = Shard(Config(num_servers=3), 3)
+    shard = Shard(Config(num_workers=3, num_servers=3))
     shard.receive("a", place("v"), (), 0.0)
     assert shard.receive("b", locate("v", "w"), (), 10.0) == shard.tick(14.9) == []
     text = "rank 0 has not called init or broadcast for 1 keys, first 'w'"
@@ -68,6 +68,6 @@ def test_a_wait_ends_with_its_deadline_or_with_rank_0() -> None:
 
 @pytest.mark.parametrize("wrong", [place("w", rank=1), place("w", server=3)])
 def test_nonsense_is_refused(wrong: Declare) -> None:
-    shard = Shard(Config(num_servers=3), 3)
+    shard = Shard(Config(num_workers=3, num_servers=3))
     assert failure(shard.receive("a", wrong, (), 0.0))[:2] == (1, "ProtocolError")
     assert shard.receive("b", locate("w"), (), 0.0) == []
