@@ -126,7 +126,7 @@ class BaseStore(ABC):
 
     @public
     def log(self, **values: SupportsFloat) -> None:
-        """Show numbers of this worker, such as its loss, to who looks at the job, and return them by `metrics`.
+        """Show numbers of this worker, such as its loss, to anyone who watches the job; `metrics` has them too.
 
             kv.log(loss=loss, accuracy=0.9)
 
@@ -173,7 +173,7 @@ class BaseStore(ABC):
 
     @abstractmethod
     def _leave(self, failed: bool) -> None:
-        """Close. `failed`: tell the others of the job at once that this worker ends by an error."""
+        """Close the store. If it `failed`, tell the others at once that this worker ends by an error."""
 
     def _check_open(self) -> None:
         if self._process not in (None, os.getpid()):
@@ -197,7 +197,7 @@ class KVStore(BaseStore):
         return self._average
 
     def _extrapolate(self, *keys: Key) -> None:
-        """For bindings, before they make keys whose sums they divide by `num_workers`.
+        """Mark keys whose sums a binding divides by `num_workers`. It calls this before it makes them.
 
         Only servers know who took part in a round. Where workers are missing, they scale these sums up to all workers.
         """
@@ -280,7 +280,7 @@ class KVStore(BaseStore):
 
     @abstractmethod
     def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
-        """Fetch values at the version that contains all own pushes.
+        """Fetch values at the version that contains all pushes of this worker.
 
         Args:
             out: None, or per key an array, or a list of arrays that all get the value; of the key's shape and dtype,
@@ -294,7 +294,7 @@ class KVStore(BaseStore):
 
         Raises:
             KeyNotInitializedError, ArrayError: as `push`; an `out` that is read-only is an ArrayError.
-            KVStoreError: it has a `round`, which is void, for the reason that the text gives. Told once per rank.
+            KVStoreError: its `round` is void, for the reason that the text gives. Each rank is told once.
         """
 
     @abstractmethod
@@ -313,7 +313,7 @@ class KVStore(BaseStore):
     def set_value(self, key: Keys, value: Array = None) -> None:
         """Set values, as one rank alone may; the optimizer's state, residuals and rounds stay as they are.
 
-        To be called once this rank has pulled its last round; others see the values from their next round on.
+        Call it once this rank has pulled its last round; others see the values from their next round on.
         `value`: one array per key, of its shape and dtype. Raises as `push`.
         """
 

@@ -38,7 +38,7 @@ class Assigner:
     """One rank's part in giving keys their values. It remembers where each key lies."""
 
     def __init__(self, calls: Calls, config: Config, rank: int, life: int) -> None:
-        """`life`: see `kvstore.network.messages.Start`."""
+        """`life` says how many processes had this rank before, and were lost."""
         self.entered = not life
         """Whether servers wait for the pushes of this worker."""
         self._calls = calls

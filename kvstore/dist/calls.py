@@ -37,7 +37,7 @@ class Budget:
         self._free = threading.Condition()
 
     def full(self) -> bool:
-        """Would one more byte have to wait?"""
+        """Return whether one more byte would have to wait."""
         return self._used >= self._limit
 
     def try_take(self, size: int) -> bool:
@@ -75,7 +75,7 @@ class Budget:
 
 
 class CallLock:
-    """One call of a store at a time, except that values can be pulled while a push waits for room."""
+    """Lets a store make one call at a time, except that values can be pulled while a push waits for room."""
 
     def __init__(self) -> None:
         self._pushes = threading.RLock()
@@ -134,14 +134,14 @@ class Calls:
         thread: WorkerThread,
         waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        """`waiting`: entered while a call waits for room."""
+        """A call enters the context `waiting` while it waits for room."""
         self._config = config
         self._thread = thread
         self._waiting = waiting
         self._budget = Budget(config.queue_bytes)
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
-        """What nobody has waited for yet; True: its error surfaces later, False: in its own `wait`."""
+        """The pushes that were left behind, and whether each is deferred."""
         self._at_exit = AtExit(self._close_at_exit)
 
     def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
@@ -236,7 +236,7 @@ class Calls:
         return handle.wait(self._config.timeout + GRACE)
 
     def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
-        """Remember a push that is under way; `deferred`: nobody will wait for it, so its error surfaces later."""
+        """Remember a push that is under way. Nobody waits for a `deferred` one, so a later call raises its error."""
         with self._guard:
             for other, surfaces_later in list(self._background.items()):
                 if other.done() and (other.succeeded() or not surfaces_later):
@@ -246,7 +246,7 @@ class Calls:
             self._background[handle] = deferred
 
     def raise_deferred(self) -> None:
-        """Raise the first error of what was left behind, once; the others are of the same cause as a rule."""
+        """Raise the error of the first deferred push that failed, once. As a rule the others have the same cause."""
         with self._guard:
             done = [handle for handle in self._background if handle.done()]
             failed = [handle for handle in done if self._background[handle] and not handle.succeeded()]

@@ -105,9 +105,9 @@ def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Part]
 
 
 def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError) -> list[Push]:
-    """Instead of the pushes of the last counted round of `keys`, the reason why they do not come.
+    """Return parts that tell the servers why the last counted round of `keys` is not pushed.
 
-    Servers ignore it for chunks that were pushed before.
+    Servers ignore them for chunks that were pushed before.
     """
     name, text, facts = to_wire(error)
     failure = Failure(name, text[:LONGEST_REASON], facts)
@@ -198,7 +198,7 @@ def _spread(key: DistKey, codec: str) -> ConfigError:
 
 @dataclass(frozen=True)
 class _BegunPush:
-    """A push that is being made, of these rounds. `error`: why it does not come, where that is known."""
+    """The rounds of a push that is being made, and the `error` that keeps it from coming, if that is known."""
 
     rounds: dict[DistKey, int]
     priority: int

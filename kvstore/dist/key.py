@@ -84,7 +84,7 @@ class DistKey:
         self.encoder = self.new_encoder()
 
     def new_encoder(self) -> KeyEncoder:
-        """An encoder for this key that has seen nothing yet."""
+        """Return an encoder for this key that has seen nothing yet."""
         return KeyEncoder(
             self.key,
             self.elements,
@@ -120,7 +120,7 @@ class DistKey:
 
     @property
     def held_together(self) -> list[int]:
-        """Bytes of what lies on one server: the whole key, or each chunk."""
+        """The sizes in bytes of the pieces that are placed on servers: the entire key, or each chunk."""
         if self.on_one_server:
             return [self.nbytes]
         return [(part.stop - part.start) * self.dtype.itemsize for part in self._parts]
@@ -150,7 +150,7 @@ class DistKey:
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
         """Return the flat sum of the arrays of several devices, in their order and the key's dtype.
 
-        One array is taken as it is, without a copy. `on_device`: CuPy arrays stay on their device.
+        One array is taken as it is, without a copy. With `on_device`, CuPy arrays stay on their device.
         """
         flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
         if len(flats) == 1:
@@ -177,12 +177,12 @@ class Destination:
             self._bytes = self.flat.view(np.uint8)
 
     def chunk(self, chunk: int) -> NDArray:
-        """The bytes of one chunk."""
+        """Return a view of the bytes of one chunk."""
         part, size = self.key.part(chunk), self.key.dtype.itemsize
         return self._bytes[part.start * size : part.stop * size]
 
     def finish(self) -> Any:
-        """All chunks are in: fill and return the outs; without any, return a new array like the one given to `init`."""
+        """Fill and return the outs once all chunks are in. Without outs, return a new array like that of `init`."""
         key = self.key
         key.counters.pulls += 1
         if self._direct is None:
@@ -211,13 +211,13 @@ def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) ->
 
 
 def _span(flat: NDArray) -> tuple[int, int]:
-    """First address of an array, and the one after its last."""
+    """Return the first address of an array, and the one after its last."""
     start = int(flat.__array_interface__["data"][0])
     return start, start + int(flat.nbytes)
 
 
 def _memory_of(out: Any, key: DistKey) -> NDArray | None:
-    """A flat view of a host array's own memory, None where that has no such view."""
+    """Return a flat view of a host array's memory, or None if there is no such view."""
     memory = memory_of(out, key.key)
     if memory is None:
         return None
@@ -226,7 +226,7 @@ def _memory_of(out: Any, key: DistKey) -> NDArray | None:
 
 
 def listed(keys: Sequence[DistKey]) -> str:
-    """For messages: "key 'w'", "5 keys ('a', 'b', 'c', ...)"."""
+    """Name keys in a message: "key 'w'", "5 keys ('a', 'b', 'c', ...)"."""
     names = ", ".join(repr(key.key) for key in keys[:3])
     return f"key {names}" if len(keys) == 1 else f"{len(keys)} keys ({names}{', ...' if len(keys) > 3 else ''})"
 
@@ -246,7 +246,7 @@ class HeldCopy(Receiver):
         self._versions: dict[int, int] = {}
 
     def version(self, chunk: int) -> int:
-        """The version of a chunk that is here, 0 for none."""
+        """Return the version of a chunk that is here, 0 for none."""
         return self._versions.get(chunk, 0)
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:

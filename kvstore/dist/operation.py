@@ -83,14 +83,14 @@ class Operation:
 
 @dataclass(eq=False, slots=True)
 class Push:
-    """A part: one encoded chunk for one server."""
+    """An encoded chunk on its way to a server."""
 
     server: int
     entry: PushEntry
     frame: Frame
     priority: int = 0
     stands_for: int = 1
-    """Chunks, from the entry's on, that it pushes at once."""
+    """How many chunks it pushes at once, from the entry's on."""
     operation: Operation = field(init=False)
     """What waits for its acknowledgement; set when it is submitted."""
 
@@ -101,7 +101,7 @@ class Push:
 
 @dataclass(eq=False, slots=True)
 class Pull:
-    """A part: one chunk from one server into `target`, a flat uint8 view of where it goes.
+    """A chunk that is fetched from a server into `target`, a flat uint8 view of where it goes.
 
     `receiver` and `counters` are those of the key.
     """
@@ -140,7 +140,7 @@ class Pull:
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """A part: any other message. It gets its sequence number when it is sent, and `timeout` is cut to the time left."""
+    """Any message but a push or pull. When it is sent, it gets a number, and its `timeout` is cut to the time left."""
 
     to: str
     message: Message
@@ -160,12 +160,12 @@ Part: TypeAlias = Push | Pull | Request
 
 
 def receiver_timeout(left: float) -> float:
-    """The receiver's share of the seconds left: its answer names who is missing, our own deadline could not."""
+    """Return how long the receiver may wait. It has to give up first, since only its answer can name who is missing."""
     return max(left, 0.0) * 0.9
 
 
 def pushed_bytes(part: Part) -> int:
-    """Size of an encoded chunk, 0 for other parts."""
+    """Return the size of an encoded chunk, and 0 for other parts."""
     return part.size if isinstance(part, Push) else 0
 
 

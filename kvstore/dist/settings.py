@@ -53,7 +53,7 @@ class JobSettings:
         self.needs_whole = find_optimizer(spec.name).whole
 
     def restore_optimizer(self, spec: OptimizerSpec) -> None:
-        """Install what a checkpoint holds, of which the other ranks know: the one that reads it calls this."""
+        """Install the optimizer of a checkpoint. Only the rank that reads the file calls this."""
         self._offer(spec, 0)
 
     def _offer(self, spec: OptimizerSpec, turn: int) -> None:
@@ -112,7 +112,7 @@ class JobSettings:
         self.needs_whole = spec is not None and find_optimizer(spec.name).whole
 
     def optimizer(self) -> OptimizerSpec | None:
-        """The servers' optimizer, with the learning rate in force."""
+        """Return the servers' optimizer, with the learning rate in force."""
         spec = self.status(server_address(0)).optimizer
         return None if spec is None else spec_from_json(spec)
 

@@ -47,7 +47,7 @@ class DistStore(KVStore):
     """A KVStore whose values lie on servers. Joins the job, and returns when the job is complete."""
 
     def __init__(self, name: str, config: Config, average: bool = False) -> None:
-        """`name`: 'dist_sync', 'dist_async' or the same with 'device', which sums on the arrays' device."""
+        """`name` is 'dist_sync', 'dist_async' or the same with 'device', which sums on the arrays' device."""
         if not name.endswith("_async"):
             refuse_staleness(name, config)
         elif config.resume:
@@ -263,7 +263,7 @@ class DistStore(KVStore):
             self._settings.set_learning_rate(rate, factors)
 
     def set_updater(self, updater: Updater | None) -> None:
-        """Not on a distributed store: no code travels to the servers."""
+        """Raise NotSupportedError, because no code travels to the servers."""
         raise NotSupportedError(
             f"set_updater is not supported by {self.type!r}: updates run on the servers, and no code is sent to them; "
             "use set_optimizer, with an own class registered by kvstore.optimizer.register_optimizer if need be"
@@ -333,9 +333,9 @@ class DistStore(KVStore):
             self._state_at_rest().load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
-        """For bindings: let snapshots keep the bytes that `copy` returns; return those that a resumed job has, or None.
+        """Let snapshots keep the bytes that a binding's `copy` returns. Return those that a resumed job has, or None.
 
-        `replicated`: they are the model, which all ranks have. One rank writes them, and rank 0 alone gets them back.
+        Bytes that are `replicated` are the model of all ranks. One rank writes them, and rank 0 alone gets them back.
         Such a `copy` is not called again before what it returned is written.
         """
         self._snapshots.keep(name, copy, replicated)
@@ -343,7 +343,7 @@ class DistStore(KVStore):
 
     @property
     def snapshot_due(self) -> bool:
-        """For bindings: whether a snapshot is taken at the first push of the next step."""
+        """Whether a snapshot is taken at the first push of the next step; bindings ask for this."""
         return self._snapshots.due
 
     def _leave(self, failed: bool) -> None:
@@ -374,7 +374,7 @@ class DistStore(KVStore):
 
     @contextlib.contextmanager
     def _opened(self, alone: bool = True) -> Iterator[None]:
-        """One call at a time; the process is checked first, since a fork may have copied a lock that is held."""
+        """Let one call run at a time. The process is checked first, since a fork may have copied a held lock."""
         self._check_open()
         with self._lock.take(alone) as free:
             self._check_open()

@@ -33,7 +33,7 @@ class WorkerMachine(MemberMachine):
         self._timer = timer
         self.session: Session | None = None
         self.snapshot_rounds: tuple[int, ...] = ()
-        """The last few that another worker announced: it may be ahead of this one."""
+        """The rounds of the last few snapshots that another worker announced, which may be ahead of this one."""
         self._config = config
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
@@ -49,7 +49,7 @@ class WorkerMachine(MemberMachine):
         return []
 
     def end(self, error: KVStoreError) -> None:
-        """The network is closed: end all operations."""
+        """End all operations, because the network is closed."""
         if self.session is not None:
             self.session.fail_all(error)
 
@@ -73,7 +73,7 @@ class WorkerMachine(MemberMachine):
         return actions + (self.session.tick(now) if self.session else [])
 
     def _learn_from(self, failure: Failure) -> None:
-        """Whoever is told that a peer is lost finds it counted, also if the scheduler's roster is still on its way."""
+        """Count a peer as lost when an error says so: the user may ask before the scheduler's roster has arrived."""
         error = failure.to_error()
         if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
             self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
@@ -105,7 +105,7 @@ def _server_lost(gone: Gone) -> PeerLostError:
 
 
 class WorkerThread(MachineThread[WorkerMachine]):
-    """Start it, submit operations, close it. All methods may be called from any thread."""
+    """The thread that runs a worker's machine. All methods may be called from any thread."""
 
     def __init__(self, config: Config) -> None:
         member = Member(
@@ -116,7 +116,7 @@ class WorkerThread(MachineThread[WorkerMachine]):
         super().__init__(config, WorkerMachine(config, member, self.trace.step if self.trace else None))
 
     def close(self, leave: bool = True) -> None:
-        """See `MachineThread`; writes the trace too."""
+        """Leave the job, end the thread, and write the trace."""
         super().close(leave)
         if self.trace is not None:
             self.trace.write(self.machine.member.job, Role.WORKER, self.machine.member.rank or 0)

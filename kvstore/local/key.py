@@ -53,20 +53,20 @@ class LocalKey:
     """Value, optimizer state, residuals and counters of one key."""
 
     def __init__(self, key: Key, value: Any) -> None:
-        """`value`: an array of any library; copied."""
+        """Make a key with a copy of `value`, which is an array of any library."""
         self.key = key
         self.counters = Counters()
         self.raw = SentShare()
         self.template = describe(value, key)
         self.master: Any = host_view(value, key).reshape(-1).astype(accumulator(self.template.dtype))
-        """(n,), NumPy, or CuPy where a sum was left on a device; float32 for half-precision keys."""
+        """The flat value, in float32 for half-precision keys. It is a CuPy array where a sum was left on a device."""
         self.state: dict[str, NDArray] | None = None
-        """The optimizer's; None before its first update."""
+        """The optimizer's arrays, or None before its first update."""
         self.step = 0
         self.encoders: list[KeyEncoder] = []
-        """One per position in the list of arrays; they hold the residuals."""
+        """Each position in the list of pushed arrays has an encoder, which holds its residual."""
         self.increments: Any = None
-        """(n,): the sum of all pushes under a codec that sends only its changes (ef21); else None."""
+        """The flat sum of all pushes under a codec that sends only its changes (ef21); else None."""
         self.contributors = 0
         """From how many positions of the list the increments came."""
 
@@ -80,7 +80,7 @@ class LocalKey:
         return int(self.master.size)
 
     def value(self) -> Any:
-        """The value (n,) in the key's own type, where the master lies; may overflow half precision to inf."""
+        """Return the flat value in the key's type, on the master's device. Half precision may overflow to infinity."""
         with current(self.master), np.errstate(over="ignore"):
             return self.master.astype(self.template.dtype, copy=False)
 
@@ -134,11 +134,11 @@ class LocalKey:
             return self._sum_encoded(flats, prepared)
 
     def replace(self, total: Any) -> None:
-        """value <- sum. The key keeps `total` itself, so the caller must not change it."""
+        """Let the sum be the value. The key keeps `total` itself, so the caller must not change it."""
         self.master = total
 
     def update(self, rule: Optimizer[Any], total: Any) -> None:
-        """value <- update(value, sum). Rules compute on the host. If one fails, the value is as it was."""
+        """Let the optimizer update the value by the sum, on the host. If it fails, the value is as it was."""
         value, gradient = on_host(self.master), on_host(total)
         shape, turn = self.template.shape, self.step + 1
         self.master, self.state = rule.checked_update(self.key, shape, 0, value, gradient, self.state, turn)
@@ -154,7 +154,7 @@ class LocalKey:
     # --- everything that `save` keeps, by the names of `kvstore/values/state` ------------------------------------
 
     def arrays(self) -> Arrays:
-        """'codec/3/NAME' is of position 3; the residual holds those of all positions, one after another."""
+        """Return what `save` keeps. 'codec/3/NAME' belongs to position 3; the positions' residuals are concatenated."""
         shape = self.template.shape
         arrays: Arrays = {VALUE: on_host(self.value()).reshape(shape)}
         if self.master.dtype != self.template.dtype:

@@ -43,7 +43,7 @@ C = TypeVar("C", bound=Callable[..., Any])
 
 
 def _in_turn(call: C) -> C:
-    """One call of an open store at a time, whatever the thread."""
+    """Make a method wait for the calls of other threads, and refuse it once the store is closed."""
 
     @functools.wraps(call)
     def alone(self: LocalStore, *args: Any, **kwargs: Any) -> Any:
@@ -58,14 +58,14 @@ class LocalStore(KVStore):
     """A KVStore within one process; rank 0 of 1 worker. Its calls stand in the order of `KVStore`."""
 
     def __init__(self, kind: str = LOCAL, average: bool = False) -> None:
-        """`kind`: 'local' or 'device'. `average`: nothing to do, since there is one worker."""
+        """`kind` is 'local' or 'device'. `average` changes nothing, since there is one worker."""
         self._kind = kind
         self._average = average
         self._keys: KeyTable[LocalKey] = KeyTable(self.rank)
         self._policy: CompressionPolicy | None = None
         self._optimizer: Optimizer[Any] | None = None
         self._updater: Updater | None = None
-        """It counts where there is no optimizer."""
+        """It is used only where there is no optimizer."""
         self._turn = threading.RLock()  # an updater may call the store
 
     def __repr__(self) -> str:
@@ -217,7 +217,7 @@ class LocalStore(KVStore):
         return {key: (local.template.shape, local.template.dtype) for key, local in self._keys.items()}
 
     def _restored(self, path: str, key: Key, checkpoint: Checkpoint) -> LocalKey:
-        """The key as the file has it. Its arrays are of the library that they are of now."""
+        """Return the key as the file has it. Pulls go on returning arrays of the same library."""
         arrays = checkpoint.arrays[key]
         local = self._new_key(key, arrays[VALUE])
         if key in self._keys:
@@ -243,7 +243,7 @@ class LocalStore(KVStore):
         return self._optimizer
 
     def _new_key(self, key: Key, value: Any) -> LocalKey:
-        """A new key in the place of another one, if there is one, whose counters go on."""
+        """Return a new key. If it replaces another one, the counters go on."""
         local, before = LocalKey(key, value), self._keys.get(key)
         if self._policy is not None:
             self._policy.params_for(key, 0, local.template.dtype)

@@ -61,7 +61,7 @@ class _Fragment:
     sent: list[dict[Key, NDArray]] = field(default_factory=list)
     """The worker's values at the beginning of each round whose result is not taken up yet: two at most."""
     answer: Handle | None = None
-    """Of the last round; it writes into the common values. None: it was waited for."""
+    """The handle of the last round, which writes into the common values; None once it was waited for."""
 
 
 _LATEST: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
@@ -260,7 +260,7 @@ class LocalSteps:
         return written
 
     def _fitting(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-        """Names and arrays, in the order of the first ones, which they have to be like."""
+        """Return the arrays by name, in their first order. Raises unless they are like the first ones."""
         named = _checked(arrays)
         if named.keys() != self._common.keys():
             differing = sorted(map(str, named.keys() ^ self._common.keys()))
@@ -272,7 +272,7 @@ class LocalSteps:
         return {key: named[key] for key in self._common}
 
     def _written(self, arrays: Mapping[Any, Any], values: Mapping[Key, NDArray]) -> Mapping[Any, Any]:
-        """`arrays` with these values: itself, unless nobody can write into some of them."""
+        """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
         named, renewed = dict(single_values(arrays, None, "LocalSteps")), False
         for key, value in values.items():
             if is_immutable(named[key]):
@@ -283,7 +283,7 @@ class LocalSteps:
 
 
 def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-    """Names and arrays; raises unless they are floating-point and can be written, or are immutable by nature."""
+    """Return the arrays by name. Raises unless they are floating-point, and either writable or immutable by nature."""
     if not isinstance(arrays, Mapping) or not arrays:
         allowed = "a mapping from names to arrays: dict(enumerate(arrays)) makes one"
         raise wrong_parameter("LocalSteps", "arrays", type(arrays), allowed)
@@ -315,7 +315,7 @@ def _outer_momentum(momentum: float | None, every: int, compression_params: Mapp
 
 
 def _is_void(answer: Handle) -> bool:
-    """Wait for the end of a round; has it changed nothing, on any rank?"""
+    """Wait for the end of a round, and return whether it was void."""
     try:
         answer.wait()
     except KVStoreError as error:

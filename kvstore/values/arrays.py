@@ -138,7 +138,7 @@ def check_writable(out: Any, key: Key) -> Template:
 
 
 def memory_of(out: Any, key: Key) -> NDArray | None:
-    """A NumPy view of the memory of a NumPy array or a torch tensor on the CPU; None for others (matrices too)."""
+    """Return a view of the memory of a NumPy array or a torch tensor on the CPU; None for others (matrices too)."""
     if type(out) is np.ndarray:  # a matrix keeps two dimensions whatever one does
         return out
     return _torch_host(out) if _kind(out, key) == "torch" and out.device.type == "cpu" else None
@@ -230,7 +230,7 @@ def _kind(array: Any, key: Key) -> str:
 
 
 def _is_sparse(value: Any) -> bool:
-    """Row-sparse pairs, torch's sparse layouts, scipy's matrices. NumPy's masks hide elements too."""
+    """Recognise row-sparse pairs, torch's sparse layouts, scipy's matrices and NumPy's masked arrays."""
     if type(value).__name__ in ("RowSparse", "RowSparseNDArray", "MaskedArray"):
         return True
     module = type(value).__module__
@@ -240,7 +240,7 @@ def _is_sparse(value: Any) -> bool:
 
 
 def _host(array: Any, kind: str, key: Key) -> NDArray:
-    """As a NumPy array, of any strides; a view where the memory is on the host."""
+    """Return the array as one of NumPy, with any strides. It is a view where the memory is on the host."""
     try:
         if kind == "python":
             return _numbers(array, key, None)
@@ -289,7 +289,7 @@ def _by_protocol(array: Any) -> NDArray:
 
 
 def _target(out: Any, kind: str, key: Key) -> NDArray:
-    """The memory of `out` as NumPy. What offers `__array__` alone may hand out a copy: writes would be lost."""
+    """Return a NumPy view of `out`. An object with only `__array__` is refused, since that may hand out a copy."""
     if kind == "other" and not (hasattr(out, "__array_interface__") or hasattr(out, "__dlpack__")):
         raise ArrayError(f"out for key {key!r} is a {type(out).__name__}, which cannot be written in place", key=key)
     return _host(out, kind, key)

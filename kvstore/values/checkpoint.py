@@ -40,9 +40,9 @@ VERSION = 1
 DIGEST = "digest"
 DIGEST_BYTES = 32
 in_a_hurry = threading.Event()
-"""Set when this process is about to end: nobody pauses any more while he writes."""
+"""Set when this process is about to end: writers do not pause any more."""
 PAUSE_PER_WORK = 19.0
-"""Seconds of pause for each second of writing: who pauses works for a twentieth of the time."""
+"""Seconds of pause for each second of writing: such a writer works for a twentieth of the time."""
 PIECE = 1 << 20
 """Most bytes that are written between two pauses."""
 MAX_HEADER = 100_000_000
@@ -64,7 +64,7 @@ class Checkpoint:
     """What a file holds. Keys 3 and '3' are different keys, as everywhere."""
 
     arrays: dict[Key, Arrays] = field(default_factory=dict)
-    """Of each key: its named arrays. Values and masters have the key's shape, the optimizer's and residuals are flat. A
+    """The named arrays of each key. Values and masters have the key's shape, the optimizer's and residuals are flat. A
     local store's residual holds those of a list of arrays, one after another."""
     steps: dict[Key, int] = field(default_factory=dict)
     """Updates that the optimizer made so far, per key."""
@@ -79,7 +79,7 @@ class Checkpoint:
     extra: dict[str, Any] = field(default_factory=dict)
     """Anything else, as plain JSON data."""
     digest: str = field(default="", compare=False)
-    """Of a file that was read, in hex."""
+    """The digest of a file that was read, in hex."""
 
 
 class _Tensor(msgspec.Struct, frozen=True, array_like=True):
@@ -234,7 +234,7 @@ def read_header(path: str | os.PathLike[str], verify: bool = False) -> Checkpoin
 
 
 def _read(path: Path, verify: bool, with_arrays: bool) -> Checkpoint:
-    """A forged file must still fail cleanly."""
+    """Read a file, so that even a forged one fails with nothing but CheckpointError."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -13,12 +13,12 @@ from kvstore.terms import Key
 
 
 def chunk_count(elements: int, chunk_elements: int) -> int:
-    """Number of chunks of a key; an empty key has one empty chunk, so that it takes part in rounds."""
+    """Return the number of chunks of a key. An empty key has one empty chunk, so that it takes part in rounds."""
     return max(1, -(-elements // chunk_length(elements, chunk_elements)))
 
 
 def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, int]:
-    """First element of the chunk and the one after its last."""
+    """Return the first element of the chunk and the one after its last."""
     length = chunk_length(elements, chunk_elements)
     return chunk * length, min((chunk + 1) * length, elements)
 
@@ -34,7 +34,7 @@ class Placement:
     def place(self, key: Key, sizes: Sequence[int]) -> int:
         """Return the server of a key's first chunk. `sizes`: bytes that lie together, each on the next server.
 
-        Of a new key, some servers get one chunk more than others: those that hold least. Place large keys first, where
+        The servers that hold least get one chunk more of a new key than the others do. Place large keys first, where
         several are known: small ones then fill the gaps.
         """
         if key not in self.first:

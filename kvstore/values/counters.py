@@ -12,7 +12,7 @@ from kvstore.terms import Key
 
 @dataclass
 class Counters:
-    """Of one key, since `create`. The names are those of `KVStore.stats`."""
+    """What was counted of one key since `create`. The names are those of `KVStore.stats`."""
 
     pushes: int = 0
     pulls: int = 0

@@ -20,9 +20,9 @@ T = TypeVar("T")
 LONGEST = 2048
 """Bytes of UTF-8 in a key."""
 SHOWN = 60
-"""Characters of something that is no key, an array perhaps, in the message that says so."""
+"""An error shows so many characters of something that is no key, such as an array."""
 MOST_GROUPS = 12
-"""In so many groups at most people are shown what a model of hundreds of keys does."""
+"""People are shown the hundreds of keys of a model in at most so many groups."""
 NAME_THEM = "name each mapping of a list: dict(enumerate(parameters)) does"
 _LEAST, _GREATEST = -(2**63), 2**63 - 1
 

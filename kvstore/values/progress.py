@@ -17,7 +17,7 @@ MOST_NAMES = 32
 
 
 class Logged:
-    """Values by name. `latest` has the last one of each. For any number of threads."""
+    """The numbers that a script logs, by name. `latest` has the last one of each. Any thread may use it."""
 
     def __init__(self) -> None:
         self.latest: dict[str, float] = {}
@@ -57,7 +57,7 @@ def _number(name: str, value: SupportsFloat) -> float:
 UserState: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)] | float | str]
 """What `KVStore.user_state` may hold."""
 MOST_BYTES = 4096
-"""Most that it may take, as JSON text."""
+"""The largest size of a user's state as JSON text."""
 
 
 def check_user_state(state: object) -> UserState:

@@ -41,7 +41,7 @@ _CHUNKS, _USER_STATE = "chunks", "user_state"  # in the `extra` of a part
 
 
 class Snapshot(NamedTuple):
-    """Which snapshot, and where. `job`: see `short_name`."""
+    """Names the files of one snapshot. `job` is the job's `short_name`."""
 
     folder: Path
     round: int

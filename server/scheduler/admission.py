@@ -29,7 +29,7 @@ def refusal(
     job: str = "",
     policy: Policy,
 ) -> KVStoreError | None:
-    """Why a process that is not known under its node id may not join, or None.
+    """Return why a process that is not known under its node id may not join, or None.
 
     Returns:
         MismatchError: it was started with other settings than the scheduler.

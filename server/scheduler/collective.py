@@ -58,7 +58,7 @@ class Collective:
         self._gatherings: dict[tuple[str | None, int], _Gathering] = {}
         self._gone: dict[int, Gone] = {}
         self._answered: dict[int, int] = {}
-        """Of each worker, the last call that was settled: what comes again of earlier ones does not wait."""
+        """The last settled call of each worker. A worker that repeats an earlier one is not waiting in it."""
         self._next_barrier = 1
 
     @property

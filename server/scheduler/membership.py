@@ -1,8 +1,24 @@
-"""The scheduler's decisions: who is in the job, who is out, and what all workers must do together. Pure: see `Machine`.
+"""How the scheduler decides who is in a job. It sees no gradient and no value, and has no socket, thread or clock.
 
-`process` tells how a process comes, stays and goes. This machine is the whole scheduler of a job with servers. The
-coordinator of a gossip job is the same machine with another `Policy`, extended by what its workers do together: see
-`kvstore.server.gossip.coordinator`.
+Say that a job has one server and two workers. Each of them sends `Register` until it is answered. The scheduler checks
+that the sender's settings fit and that a place is free (`admission`), and keeps a `Process` for it. When the third one
+has registered, `start_job` hands out the ranks and tells everybody where the server listens. From then on the workers
+talk to the server directly. They come back here for barriers, and to compare settings (`collective`).
+
+Every process sends a `Beat` in every heartbeat, and is answered with a `Roster` of all who are out. A process goes out
+in one of three ways: it says `Leave`, its launcher saw it end (`exited`), or `tick` finds that it is silent and cannot
+be reached. All three lead to `remove`, which tells the others and ends the barriers that cannot complete any more. The
+job is `finished` when nobody is left and nobody may come back. `process` has a picture of these states.
+
+What else follows from a loss depends on the job's `Policy`:
+
+- By default the loss is final. A process that wakes up after it was taken for lost is told that it was removed.
+- If the job `outlasts` its workers, a new process may take the rank of a lost one (`_take_up`). It gets a `life` number
+  one higher, by which servers tell it from its predecessor.
+- If the job `resumes`, the scheduler itself may be replaced. The new one knows nobody, and says so to whoever beats.
+  Each process then registers again with the rank that it has (`_recognise`).
+- If a worker `returns`, it registers again under its old rank, and newcomers get new ranks. Gossip jobs work this way.
+  Their coordinator extends this machine (`kvstore.server.gossip.coordinator`).
 """
 
 from __future__ import annotations
@@ -93,13 +109,13 @@ class Membership:
                 raise ProtocolError(f"the scheduler takes no message of type {type(message).__name__}")
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
-        """See `Machine`. Only noted here; `tick` draws the conclusion."""
+        """Note that a process cannot be reached; `tick` draws the conclusion."""
         if to in self.processes:
             self.processes[to].reachable = False
         return []
 
     def tick(self, now: float) -> Iterable[Action]:
-        """See `Machine`: gives up the dead, probes the silent, settles the overdue, tells joiners who is missing."""
+        """Remove dead processes, probe silent ones, end overdue barriers, and tell those that join who is missing."""
         # Dropping a joiner costs nothing: if it lives, its next Register brings it back. So its place is freed early.
         patience = {State.ACTIVE: self._patience(now), State.JOINING: 0.0}
         dead = [process for process in self.live if process.is_dead(now, patience[process.state])]
@@ -133,7 +149,7 @@ class Membership:
         return [process for process in self.processes.values() if process.live]
 
     def member(self, sender: str, message: Message, now: float) -> Process | KVStoreError:
-        """The sender of a message that only members may send, or why it is none. Notes the sign of life.
+        """Return the member that sent this message, or why the sender is none. It counts as a sign of life.
 
         Raises:
             ProtocolError: the message is out of place, or speaks for another worker.
@@ -197,11 +213,11 @@ class Membership:
     def _recognise(self, sender: str, register: Register, now: float) -> list[Action]:
         """Take up a process that an earlier scheduler of this job let in; the first one shows that the job runs.
 
-        Until then its place is kept by a record that nobody speaks for. Who does not come back is lost.
+        Until then its place is kept by a record that nobody speaks for. A process that stays away is lost.
         """
         if not self.started and register.job == self.job:
             self.started, self.ranks = True, self.config.num_workers
-            self.processes.clear()  # who joined as if the job were about to start: it has to wait for a lost worker
+            self.processes.clear()  # processes that joined as if the job were new have to wait for a lost worker
             for role in (Role.SERVER, Role.WORKER):
                 for rank in range(count(self.config, role)):
                     self.processes[f"{role} {rank}"] = Process(
@@ -257,9 +273,9 @@ class Membership:
         return self.started and self.policy.outlasts and not self.policy.returns
 
     def _lost_worker(self, register: Register) -> Process | None:
-        """The lost worker whose rank a newcomer takes: that which it asks for.
+        """Return the lost worker whose rank a newcomer asks for, if there is one.
 
-        One that asks for none takes the place of such a worker: the others have a launcher that replaces them.
+        A newcomer without a wish replaces a worker that had none either: the others are replaced by their launcher.
         """
         if not all(process.register.endpoint for process in self.processes.values() if process.role is Role.SERVER):
             return None  # another scheduler has been here, and not all servers have come back
@@ -335,9 +351,9 @@ class Membership:
         self, processes: Sequence[Process], state: State, now: float, code: int | None = None,
         replaced: bool = False,
     ) -> list[Action]:  # fmt: skip
-        """Move processes out of the job and tell who has to know; repeated for one that is out, it does nothing.
+        """Move processes out of the job, unless they are out already, and tell the others.
 
-        `state`: left or lost. One that was still joining is forgotten.
+        `state` is left or lost. A process that was still joining is forgotten.
         """
         removed = []
         for process in processes:
@@ -371,7 +387,7 @@ class Membership:
         return self.config.dead_after + self.config.timeout
 
     def _may_return(self) -> list[Process]:
-        """Lost processes that nobody saw end."""
+        """Return the lost processes that nobody saw end."""
         lost = {key for key, gone in self.gone.items() if gone.lost and gone.exit_code is None and self.policy.returns}
         return [process for process in self.processes.values() if (process.role, process.rank) in lost]
 

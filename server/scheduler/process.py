@@ -1,4 +1,4 @@
-"""How a process comes into a job, stays in it and goes: the theory of operation.
+"""How a process comes into a job, stays in it and goes. `membership` is the machine that decides it.
 
 The scheduler keeps one record of every process that registered. A worker or server begins with `Register`, and repeats
 it until the scheduler answers with `Start`. Until then it is *joining*: it holds a place, and perhaps a wish for a

@@ -68,7 +68,7 @@ def run_scheduler(
             if machine.begins_anew:
                 reason = f"{machine.begins_anew}, so that the job has to begin anew"
                 _log.error(reason)
-                loop.perform(machine.abandon(reason))  # who started the others may not see that this process ended
+                loop.perform(machine.abandon(reason))  # the others' launcher may not see that this process ended
                 return BEGIN_ANEW
             if machine.finished:
                 loop.send(Send(STARTER, machine.status(LAST, time.monotonic())))
@@ -83,7 +83,7 @@ def run_scheduler(
 
 
 def _membership(config: Config, journal: Path | None) -> tuple[Membership, JournalFile | None]:
-    """Return who decides in this kind of job, and the journal that is to be kept."""
+    """Return the machine for this kind of job, and the journal that is to be kept."""
     job = config.job or secrets.token_hex(8)
     if config.num_servers:
         return Membership(config, job), None

@@ -30,7 +30,7 @@ KEPT_WHERE_IT_ARRIVED = 65536
 
 
 class Encoded(NamedTuple):
-    """A push of one chunk. `opened`: what the codec read from its payload, which it found right."""
+    """A push of one chunk. `opened` is what the codec has read from the payload and checked."""
 
     codec: Codec
     payload: Payload
@@ -42,9 +42,9 @@ class Aggregate:
     """Pushes of one round. `add` checks a payload whole, so `finish` cannot fail for what it was given.
 
     Attributes:
-        ranks: who has pushed.
-        refused: whose push is void, and why; one of them makes the round void.
-        absent: who is out, and not waited for.
+        ranks: the workers that have pushed.
+        refused: the workers whose push is void, and why; one of them makes the round void.
+        absent: the workers that are out, and not waited for.
         whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
@@ -71,7 +71,7 @@ class Aggregate:
 
     @property
     def settled(self) -> set[int]:
-        """Whose push is here, or will not come."""
+        """The ranks whose push is here, or will not come."""
         return self.ranks | self.refused.keys() | self.absent
 
     @property

@@ -21,7 +21,7 @@ class InstalledOptimizer:
         self.current: str | None = None
 
     def has_turn(self, turn: int) -> bool:
-        """Whether rank 0 has made its `turn`-th call: it may be repeated, also by a worker in rank 0's place."""
+        """Return whether rank 0 has made its `turn`-th call, which may come more than once."""
         return 0 < turn <= len(self._turns)
 
     def offer(self, rank: int, turn: int, spec: str, keys: Mapping[Key, StoredKey]) -> bool:

@@ -44,7 +44,7 @@ Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
 
 
 class ServerMachine(MemberMachine):
-    """Pure: messages of the scheduler go to the member, those of workers to the shard. Ends when all workers have.
+    """Hands messages of the scheduler to the member, and those of workers to the shard. It ends after all workers.
 
     `compile_kernels` and `write` run calls in a thread each. To compile the kernels of a compression setting takes
     seconds at the first start: the setting is acknowledged once they are there, and everybody else is answered
@@ -64,7 +64,7 @@ class ServerMachine(MemberMachine):
         self.shard = Shard(config, new_array, timer)
         self._config = config
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
-        """What workers sent that heard of the start before this server: without the job's id it cannot answer them."""
+        """Messages of workers that heard of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
         self._snapshots = SnapshotWriter(write)
         self._under_way: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []

@@ -50,7 +50,7 @@ from kvstore.values.dtypes import accumulator, named_dtype
 NEAR = 8
 """A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
 JOB = "job"
-"""Subject of waits that any push or assignment may end."""
+"""The subject of waits that any push or assignment may end."""
 
 
 class Shard:
@@ -194,7 +194,7 @@ class Shard:
         return None
 
     def _with_value(self, entry: ChunkEntry) -> tuple[StoredKey, StoredChunk] | None:
-        """The key and the chunk that a pull asks for; None while rank 0 has not assigned that value."""
+        """Return the key and the chunk that a pull asks for; None while rank 0 has not assigned that value."""
         stored = self.stored.get(entry.key)
         chunk = stored.chunks.get(entry.chunk) if stored else None
         return None if stored is None or chunk is None or chunk.epoch < entry.epoch else (stored, chunk)

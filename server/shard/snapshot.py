@@ -28,9 +28,9 @@ from kvstore.values.state import SERVER_INCREMENTS, UNSENT
 
 @dataclass(eq=False)
 class _Part:
-    """What is being taken. `missing`: chunks that are not at their round yet. `written`: done when the file is.
+    """This server's part while it is being taken. `missing` counts the chunks that are not at their round yet.
 
-    `sums`: the values are sums of gradients, which nobody needs again; only what pulls have left out of them is kept.
+    With `sums` the values are sums of gradients, which nobody needs again; only what pulls have left out is kept.
     """
 
     asked: tuple[object, ...]
@@ -45,9 +45,9 @@ class SnapshotWriter:
     """Takes one snapshot at a time; a later one takes the place of one that does not get done."""
 
     def __init__(self, submit: Callable[[Callable[[], None]], object]) -> None:
-        """`submit`: runs what writes the file, perhaps in another thread."""
+        """`submit` runs the call that writes the file, perhaps in another thread."""
         self.user_state: UserState = {}
-        """What came with the last one, for workers that take the place of lost ones."""
+        """The user's state that came with the last snapshot, which the server tells in its status."""
         self._submit = submit
         self._part: _Part | None = None
 

@@ -84,7 +84,7 @@ class StoredChunk:
         return slice(self.start, self.start + self.value.size)
 
     def start_counting(self, step: int) -> None:
-        """`step` updates were made, all of them before any pull."""
+        """Go on counting updates from `step`, as if no worker had pulled yet."""
         self.step, self.base = step, step
         self.seen.clear()
 
@@ -109,7 +109,7 @@ class StoredKey:
 
     `staleness` is the bound of an asynchronous key, -1 for none, and `on_stale` what happens beyond it.
     `pull_codec` encodes its values for workers, None for raw.
-    `earlier`: see `WriteState`. `extrapolated`: see `KVStore._extrapolate`.
+    `WriteState` explains `earlier`, and `KVStore._extrapolate` explains `extrapolated`.
 
     With `on_one_server` all chunks lie here, and an optimizer updates them together. `state` then holds its arrays of
     the whole key.
@@ -152,7 +152,7 @@ class StoredKey:
 
     @property
     def spread(self) -> bool:
-        """Has it more than one chunk, here or elsewhere?"""
+        """Whether the key has more than one chunk, here or elsewhere."""
         return any(chunk.value.size < self.elements for chunk in self.chunks.values())
 
     def count_push(self, codec: Codec, payload: Payload, context: Context) -> None:

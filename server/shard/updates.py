@@ -151,7 +151,7 @@ class Updates:
             self._advance(stored, chunk, stored.whose(rank))
 
     def _expects(self, stored: StoredKey, chunks: list[StoredChunk], rank: int, number: int) -> bool:
-        """False for what came before, and for what is too far ahead: that is not acknowledged and comes again."""
+        """Return False for a push that came before, or that is too far ahead, in which case it will come again."""
         whose = stored.whose(rank)
         for chunk in chunks:
             if not chunk.done[whose] < number <= chunk.done[whose] + MAX_ROUNDS_AHEAD:
@@ -220,7 +220,7 @@ class Updates:
         return self.workers.awaited(stored.key, number, there)
 
     def why_void(self, stored: StoredKey, chunk: StoredChunk, rank: int, told: int, until: int) -> KVStoreError | None:
-        """Why the first void round (of an asynchronous key: push of `rank`) after `told` and up to `until` is void."""
+        """Return the error of the first void round, or asynchronous push of `rank`, after `told` and up to `until`."""
         voids = {place: open_round.error for place, open_round in chunk.open.items() if open_round.error is not None}
         if not (voids or chunk.failures):
             return None
@@ -247,7 +247,7 @@ class Updates:
                 chunk.start_counting(0)
 
     def _advance(self, stored: StoredKey, chunk: StoredChunk, whose: int) -> None:
-        """Apply the rounds that are complete, one after the other. `whose`: a rank, or JOINT."""
+        """Apply the rounds that are complete, one after the other. `whose` is a rank, or JOINT."""
         while not self._missing(stored, chunk, whose):
             total = self._sum_round(stored, chunk, whose)  # now, while other chunks are on their way
             chunks, totals = self._updated_with(stored, chunk), [total]
@@ -263,13 +263,13 @@ class Updates:
                 _finish(part, whose, error)
 
     def _updated_with(self, stored: StoredKey, chunk: StoredChunk) -> list[StoredChunk]:
-        """The chunks that get their next values together: all that a key has, where the optimizer may need it whole."""
+        """Return the chunks that are updated together: all of a key, where the optimizer may need the entire array."""
         if self._rule(stored) is None or not stored.on_one_server:
             return [chunk]
         return [stored.chunks[index] for index in sorted(stored.chunks)]
 
     def _sum_round(self, stored: StoredKey, chunk: StoredChunk, whose: int) -> Array | KVStoreError:
-        """The sum of the next round, which is complete, or why it is void."""
+        """Return the sum of the next round, which is complete, or why it is void."""
         number = chunk.done[whose] + 1
         open_round = chunk.open.get((whose, number))
         if open_round is None:  # the round waits for nobody
@@ -293,7 +293,7 @@ class Updates:
         return open_round.total
 
     def _rule(self, stored: StoredKey) -> Optimizer[Any] | None:
-        """What makes new values of sums. An asynchronous key of integers, which has no sums, is refused later."""
+        """Return the key's optimizer, None if sums are its values. `_update` refuses asynchronous keys of integers."""
         return None if stored.sync and stored.dtype.kind in INTEGERS else self.optimizer
 
     def _update(self, stored: StoredKey, chunks: list[StoredChunk], total: Array, whose: int) -> KVStoreError | None:
@@ -333,7 +333,7 @@ class Updates:
 
 
 def _all_chunks(stored: StoredKey, entry: PushEntry, rank: int) -> list[StoredChunk]:
-    """What a push of the whole key stands for.
+    """Return the chunks that a push of the whole key stands for.
 
     Raises:
         ConfigError: other servers hold a part of it.
@@ -349,7 +349,7 @@ def _all_chunks(stored: StoredKey, entry: PushEntry, rank: int) -> list[StoredCh
 
 
 def _divided(total: Array, count: int) -> Array:
-    """total / count, rounded down where it holds integers; a logical or stays one."""
+    """Return total / count, rounded down for integers. Booleans, whose sum is a logical or, stay as they are."""
     if total.dtype.kind == "f":
         np.divide(total, total.dtype.type(count), out=total)
     elif total.dtype.itemsize < 8 and total.dtype.kind != "b":  # too small for `count`, perhaps

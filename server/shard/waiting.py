@@ -48,14 +48,14 @@ class Waiting:
         waiters[same] = waiter
 
     def retry(self, subject: object) -> None:
-        """Something about the subject changed: let its waiters try again, in order of arrival."""
+        """Let the requests that wait for a subject try again, in order of arrival."""
         waiters = self._by_subject.pop(subject, {})
         left = {same: waiter for same, waiter in waiters.items() if not self._is_answered(waiter)}
         if left:
             self._by_subject[subject] = left | self._by_subject.get(subject, {})
 
     def retry_all(self) -> None:
-        """Something about the job changed."""
+        """Let all requests try again, because the job has changed."""
         for subject in list(self._by_subject):
             self.retry(subject)
 

@@ -52,7 +52,7 @@ class DistState:
         settings: JobSettings,
         num_workers: int,
     ) -> None:
-        """`live`: ranks that are not out; the lowest reads and writes the shared file."""
+        """`live` has the ranks that take part. The lowest of them reads and writes the shared file."""
         self._all_here = len(live) == num_workers
         self._calls = calls
         self._keys = keys
@@ -136,7 +136,7 @@ class DistState:
     # --- the shared file ------------------------------------------------------------------------------------------
 
     def _everything(self) -> Checkpoint:
-        """What the servers hold."""
+        """Return all that the servers hold."""
         checkpoint, rounds = read_states(self._calls, self._keys.values(), values=True, all_here=self._all_here)
         checkpoint.save, checkpoint.rounds = new_save(), self._rounds()
         if not self._all_here:
@@ -149,7 +149,7 @@ class DistState:
         return checkpoint
 
     def _fitting(self, path: str, values: bool) -> tuple[Checkpoint, OptimizerSpec | None]:
-        """The file's content, and the optimizer to be installed with it, after all checks."""
+        """Read and check the file. Return its content, and the optimizer to install with it."""
         extents = {key.key: (key.template.shape, key.dtype) for key in self._keys.values()}
         spec = self._settings.optimizer()
         installed = None if spec is None else create_optimizer(spec)
@@ -185,7 +185,7 @@ class DistState:
             raise CheckpointError(f"{file}, of an earlier save, cannot be removed: {error}", path=str(file)) from error
 
     def _encoders(self, path: str, header: Checkpoint) -> dict[Key, KeyEncoder]:
-        """New encoders with what this rank had not sent, and the number of its pushes."""
+        """Return new encoders that hold what this rank had not sent, and the number of its pushes."""
         saved = self._read_unsent(path, header.save)
         file, rounds = str(self._path(path)), header.rounds | saved.rounds
         for name in saved.arrays:
@@ -274,7 +274,7 @@ def check_servers(gone: Iterable[Gone]) -> None:
 
 
 def unsent_arrays(key: DistKey, increments: bool) -> Arrays:
-    """Return what the key's encoder holds. `increments`: also what belongs to the servers' sums of increments."""
+    """Return what the key's encoder holds; what belongs to the servers' sums of increments only with `increments`."""
     return {
         name if name == RESIDUAL else CODEC + name: array
         for name, array in key.encoder.state().items()

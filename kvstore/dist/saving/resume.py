@@ -35,7 +35,7 @@ log = logging.getLogger("kvstore")
 
 
 class Resumption:
-    """What the snapshot has and the job has not taken up yet: of the parts on rank 0, of its own file on each rank."""
+    """Holds what the job has not taken from the snapshot yet. Each rank has its file, and rank 0 the servers' too."""
 
     def __init__(self, snapshot: Snapshot, calls: Calls, settings: JobSettings, rank: int, num_workers: int) -> None:
         """Read the snapshot. Raises CheckpointError."""
@@ -46,7 +46,7 @@ class Resumption:
         self._rank = rank
         self._per_rank: dict[Key, Arrays] = {}
         self._why_no_file = ""
-        """Empty once it was told. It matters only if the rank has something of its own."""
+        """Why this rank's file could not be read. It is logged once, and only if the rank needs that file."""
         try:
             self._per_rank = read_checkpoint(snapshot.worker_file(rank)).arrays
         except CheckpointError as error:

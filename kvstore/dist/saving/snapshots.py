@@ -45,10 +45,10 @@ WRITING = 600.0
 
 
 class Snapshots:
-    """One worker's part."""
+    """Decides when snapshots are taken, and writes this worker's files."""
 
     def __init__(self, calls: Calls, config: Config, machine: WorkerMachine, rounds: int, on: bool = True) -> None:
-        """`rounds`: how many this training has had before this job. `on`: the store has rounds that all share."""
+        """The training has had `rounds` rounds before this job. `on` is False for stores without common rounds."""
         self._calls = calls
         self._machine = machine
         self._folder = Path(config.snapshot_dir)
@@ -62,7 +62,7 @@ class Snapshots:
         """The rounds of this job before the current step, and the time of its first push."""
         self._pushed_in_step: set[Key] = set()
         self._announced = -1
-        """The round of this job that the snapshot follows which this worker has announced last."""
+        """The round of this job for which this worker last announced a snapshot."""
         self._per_rank: dict[str, Callable[[], NDArray]] = {}
         self._replicated: dict[str, Callable[[], NDArray]] = {}
         self._writes_own_file = False
@@ -107,7 +107,7 @@ class Snapshots:
             self._announce(number + 1, busy)
 
     def _announce(self, number: int, busy: bool) -> None:
-        """On the lowest rank that lives: tell all that a snapshot follows this step."""
+        """Tell all workers that a snapshot follows this step, if this is the lowest rank that lives."""
         if not all((Role.WORKER, rank) in self._machine.member.gone for rank in range(self._rank)):
             return
         if busy:
