@@ -279,8 +279,9 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
     """Tells a server how this worker sees keys; answered by Declared or Failed. `life`: see `Start`.
 
-    With `defines`, rank 0 says that it has assigned all their chunks. Other declarations wait for that one, and are
-    compared with it. With `enters`, a worker in the place of a lost one says that it pushes the rounds after `round`.
+    With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
+    for that one, and are compared with it. With `enters`, a worker in the place of a lost one says that it pushes the
+    rounds after `round`.
     """
 
     entries: list[KeyEntry]

@@ -270,6 +270,8 @@ class Shard:
             return None  # it died, and nobody waits for the answer
         if message.defines:
             self._define(message)
+            self._out.done(sender, message.sequence)
+            return None
         if undefined := next(filter(self._is_undefined, reversed(message.entries)), None):  # the last is defined last
             self._need_rank_0(f"gave key {undefined.key!r} its value")
             return partial(self._late_declaration, message)

@@ -106,8 +106,8 @@ def _fresh_state(
         raise CheckpointError(f"key {message.key!r}: optimizer state, but no optimizer is set", key=message.key)
     if not stored.on_one_server:
         return optimizer.create_state(chunk.master.size, chunk.master.dtype)
-    if not stored.complete:
-        raise CheckpointError(f"key {message.key!r}: not all of its chunks have a value", key=message.key)
     if stored.state is None:
+        if not stored.complete:
+            raise CheckpointError(f"key {message.key!r}: not all of its chunks have a value", key=message.key)
         stored.state = optimizer.create_state(stored.elements, chunk.master.dtype)
     return {name: array[chunk.span] for name, array in stored.state.items()}

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.machines.machine import Action, Send
-from kvstore.network.messages import Declare, Declared, Failed, Gone, KeyEntry
+from kvstore.network.messages import Ack, Declare, Declared, Failed, Gone, KeyEntry
 from kvstore.server.shard.shard import Shard
 from kvstore.terms import Role
 
@@ -21,11 +21,11 @@ def locate(*keys: str, sequence: int = 7, epoch: int = 1) -> Declare:
 
 
 def places(actions: list[Action]) -> dict[str, list[int]]:
-    """Return the servers that each receiver is told of."""
+    """Return the servers that each receiver is told of; an acknowledgement names none."""
     found = {}
     for action in actions:
-        assert isinstance(action, Send) and isinstance(action.message, Declared)
-        found[action.to] = [entry.definition.first for entry in action.message.entries]
+        assert isinstance(action, Send) and isinstance(action.message, Ack | Declared)
+        found[action.to] = [entry.definition.first for entry in getattr(action.message, "entries", [])]
     return found
 
 
@@ -38,8 +38,8 @@ def failure(actions: list[Action]) -> tuple[int | None, str, str]:
 def test_who_asks_early_is_told_when_all_of_its_keys_are_placed() -> None:
     shard = Shard(Config(num_workers=3, num_servers=3))
     assert shard.receive("b", locate("v", "w"), (), 0.0) == []
-    assert places(shard.receive("a", place("w", server=2), (), 0.0)) == {"a": [2]}
-    assert places(shard.receive("a", place("v"), (), 0.0)) == {"a": [1], "b": [1, 2]}
+    assert places(shard.receive("a", place("w", server=2), (), 0.0)) == {"a": []}
+    assert places(shard.receive("a", place("v"), (), 0.0)) == {"a": [], "b": [1, 2]}
     assert places(shard.receive("b", locate("v", "w"), (), 0.0)) == {"b": [1, 2]}, "asked again"
 
 
@@ -47,7 +47,7 @@ def test_a_broadcast_waits_for_its_definition_which_a_late_repeat_does_not_undo(
     shard = Shard(Config(num_workers=3, num_servers=3))
     shard.receive("a", place("w"), (), 0.0)
     assert shard.receive("b", locate("w", epoch=2), (), 0.0) == []
-    assert places(shard.receive("a", place("w", epoch=2), (), 0.0)) == {"a": [1], "b": [1]}
+    assert places(shard.receive("a", place("w", epoch=2), (), 0.0)) == {"a": [], "b": [1]}
     shard.receive("a", place("w"), (), 0.0)
     assert places(shard.receive("b", locate("w", epoch=2), (), 0.0)) == {"b": [1]}
 

@@ -176,7 +176,7 @@ def test_declaration_waits_for_every_chunk_of_a_key(make_shard: Callable[[], Any
     assert harness.declare(1, "w", (100,)) == []
     assert harness.assign("w", value, chunk=0) == ["w0 ack 2"]
     assert harness.assign("w", value, chunk=1) == ["w0 ack 3"]
-    assert harness.declare(0, "w", (100,)) == ["w0 declared 4 [False]", "w1 declared 1 [False]"]
+    assert harness.declare(0, "w", (100,)) == ["w0 ack 4", "w1 declared 1 [False]"]
 
 
 def test_declaration_that_differs_is_refused(w: Any) -> None:
