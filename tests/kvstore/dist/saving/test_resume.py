@@ -135,10 +135,13 @@ def test_compression_goes_on_bit_for_bit(
     assert not caplog.messages
 
 
-def test_all_ranks_write_when_the_clock_of_rank_0_says_so(make_job: MakeJob, tmp_path: Path) -> None:
+def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.dist.saving.snapshots.SHORTEST_INTERVAL", 30.0)  # no other one, however slow this is
     job = make_job(3, 2, snapshot_dir=str(tmp_path))
     job.parallel(train("2bit", 2))
-    job.stores[0]._snapshots._next = 0.0
+    job.stores[0]._snapshots._last_time -= 30
     job.parallel(train("2bit"))
     snapshot = latest_whole(tmp_path)
     assert (snapshot.round, snapshot.ranks()) == (3, {0, 1, 2})
