@@ -340,7 +340,8 @@ def test_spread_keys_are_refused_where_the_optimizer_needs_them_whole(
     make_shard: Callable[[], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     harness = make_shard()
-    monkeypatch.setattr(type(harness.shard._updates), "needs_whole", True)
+    monkeypatch.setattr("kvstore.optimizer.rules.Sgd.whole", True)
+    harness.set_optimizer(0, "sgd")
     with pytest.raises(ConfigError, match="before init"):
         harness.assign("w", np.zeros(100, np.float32))
     harness.assign("w", np.zeros(100, np.float32), on_one_server=True)

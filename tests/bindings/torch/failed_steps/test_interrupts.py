@@ -92,14 +92,14 @@ def test_ctrl_c_while_a_gradient_is_pushed(training: Training, monkeypatch: pyte
     """'backward was interrupted', said every later zero_grad, and the other rank waited until its timeout."""
 
     def interrupted(net: Any, optimizer: Any) -> None:
-        push = optimizer.kvstore._rounds.feed
+        push = optimizer.kvstore._calls.feed
 
         def feed(*args: Any) -> None:
-            monkeypatch.setattr(optimizer.kvstore._rounds, "feed", push)
+            monkeypatch.setattr(optimizer.kvstore._calls, "feed", push)
             signal.raise_signal(signal.SIGINT)
             push(*args)
 
-        monkeypatch.setattr(optimizer.kvstore._rounds, "feed", feed)
+        monkeypatch.setattr(optimizer.kvstore._calls, "feed", feed)
         training.regression.loss(net, 1, 0).backward()
 
     first, second, errors = training.ranks(interrupted)
