@@ -15,7 +15,7 @@ Bytes: the buckets' norms as little-endian float32, then the codes of the bucket
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
@@ -70,17 +70,6 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
         return 7 if self.levels is None else self.levels
 
 
-class Levels(NamedTuple):
-    """What a payload holds: the buckets' norms, and levels up to s in buckets of d where the norm is not 0."""
-
-    norms: Array
-    levels: Array
-    """int16, or with `packed` the bytes of the fixed coding, which a kernel decodes as they are."""
-    packed: bool
-    d: int
-    s: int
-
-
 class LevelCodec(Codec):
     """What reads the payloads of `qsgd`, and those of codecs that write the same."""
 
@@ -107,23 +96,21 @@ class LevelCodec(Codec):
             m -= count * d - ctx.n  # the last bucket is shorter
         if coding == Coding.FIXED and bits != m * fixed_bits(s):
             raise payload_error(ctx, f"{m} levels take {m * fixed_bits(s)} bits, not {bits}")
-        codes = data[4 * count :]
-        if coding == Coding.FIXED and _all_are_levels(s, d):
-            return Levels(norms, codes, True, d, s)
         try:
-            levels = decode(coding, codes, bits, m, s)
+            levels = decode(coding, data[4 * count :], bits, m, s)
         except BrokenCodeError as error:
             raise payload_error(ctx, str(error)) from None
-        return Levels(norms, levels, False, d, s)
+        return levels, norms, d, s
 
     def add(self, opened: Opened, out: Array) -> None:
-        add_into(out, lambda target: _decode(opened, target, add=True))
+        add_into(out, lambda target: kernels_for("qsgd", out).dequantise(*opened, target, True))
 
     def write(self, opened: Opened, out: Array) -> None:
-        write_into(out, lambda target: _decode(opened, target, add=False))
+        write_into(out, lambda target: kernels_for("qsgd", out).dequantise(*opened, target, False))
 
 
-def level_payload(norms: Array, s: int, d: int, coding: Coding, data: Array, bits: int) -> Payload:
+def level_payload(norms: Array, levels: Array, s: int, d: int, coding: Coding) -> Payload:
+    coding, data, bits = encode(coding, levels, s)
     meta = {"levels": s, "bucket_size": d, "coding": coding.value, "bits": bits}
     return Payload(np.concatenate([norms.astype("<f4", copy=False).view(np.uint8), data]), meta)
 
@@ -154,29 +141,8 @@ class Qsgd(LevelCodec):
         return 4 * -(-n // self.d) + -(-most_bits(coding, n, self.s) // 8)
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        kernels, coding = kernels_for("qsgd", x), self.params.coding
-        where = (x, self.d, self.s, self.l2, dither_key(ctx), ctx.chunk)
-        if coding == Coding.FIXED:
-            norms, data, bits = kernels.quantise_fixed(*where)
-        else:
-            norms, levels = kernels.quantise(*where)
-            coding, data, bits = encode(coding, levels, self.s)
+        norms, levels = kernels_for("qsgd", x).quantise(x, self.d, self.s, self.l2, dither_key(ctx), ctx.chunk)
         if self.params.scaled:
             smaller = (norms / (1 + self.omega(ctx.n))).astype(np.float32)
             norms = np.where(norms > 0, np.maximum(smaller, _TINY), norms)  # 0 would say that there are no codes
-        return level_payload(norms, self.s, self.d, coding, data, bits), state
-
-
-def _all_are_levels(s: int, d: int) -> bool:
-    """Whether every pattern of bits of the fixed coding is a level, in whole bytes for each bucket."""
-    width = fixed_bits(s)
-    return s == (1 << (width - 1)) - 1 and (width == 8 or (width == 4 and d % 2 == 0))
-
-
-def _decode(opened: Levels, out: Array, *, add: bool) -> None:
-    norms, levels, packed, d, s = opened
-    kernels = kernels_for("qsgd", out)
-    if packed:
-        kernels.decode_fixed(levels, norms, d, fixed_bits(s), out, add)
-    else:
-        kernels.dequantise(levels, norms, d, s, out, add)
+        return level_payload(norms, levels, self.s, self.d, self.params.coding), state

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from kvstore.compression.codec import Array, Context, Params, Payload, State
 from kvstore.compression.codecs.qsgd import LevelCodec, level_payload
 from kvstore.compression.conversions import on_host
-from kvstore.compression.kernels.codings import Coding, encode, omega
+from kvstore.compression.kernels.codings import Coding, omega
 from kvstore.parameters import FLOAT32_MAX
 
 
@@ -49,7 +49,7 @@ class Topsum(LevelCodec):
         levels = np.zeros(ctx.n if places.size else 0, np.int16)
         levels[places] = np.where(v[places] < 0, -1, 1)
         norms = np.full(min(ctx.n, 1), norm, np.float32)
-        return level_payload(norms, 1, max(ctx.n, 1), *encode(Coding.ELIAS_SPARSE, levels, 1)), state
+        return level_payload(norms, levels, 1, max(ctx.n, 1), Coding.ELIAS_SPARSE), state
 
 
 def most_held(n: int) -> int:

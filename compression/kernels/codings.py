@@ -118,6 +118,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     """The coding (for `auto` the one that was the shortest), the stream's bytes and its exact number of bits."""
     if not levels.size:
         return Coding.FIXED, np.zeros(0, np.uint8), 0
+    if coding == Coding.FIXED and fixed_bits(s) in (4, 8):
+        return coding, _write_aligned(levels, fixed_bits(s)), levels.size * fixed_bits(s)
     kernels, symbols = kernels_for("codings", levels), levels.view(np.uint16) + np.uint16(s)
     sparse = _write_sparse(kernels, symbols, s) if coding == Coding.ELIAS_SPARSE else None
     pairs = huffman.pairs_of(kernels, levels) if coding in (Coding.HUFFMAN, Coding.AUTO) else None
@@ -142,7 +144,7 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
 
 def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
     """The m levels; BrokenCodeError unless the bits are exactly those of m levels up to s."""
-    kernels, levels = kernels_for("codings", data), np.zeros(m, np.int16)
+    kernels, levels = kernels_for("codings", data), np.empty(m, np.int16)
     if coding not in (Coding.HUFFMAN, Coding.ELIAS_SPARSE) or not m:
         kernels.read(Coding.FIXED if not m else coding, data, bits, s, levels)  # without levels any bits are refused
     elif coding == Coding.ELIAS_SPARSE:
@@ -154,6 +156,16 @@ def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
             raise BrokenCodeError(f"{large.size} large levels do not take {rest.size} bytes")
         levels[large] = decode(Coding.FIXED, rest, large.size * fixed_bits(s), large.size, s)
     return levels
+
+
+def _write_aligned(levels: Levels, width: int) -> Bytes:
+    """Write the fixed coding at a width of 4 or 8 bits, which is faster because no codeword lies in two bytes."""
+    signed = levels.astype(np.int8)
+    codes = np.abs(signed).view(np.uint8) | signed.view(np.uint8) & np.uint8(1 << (width - 1))
+    if width == 8:
+        return codes
+    twos = (np.append(codes, np.uint8(0)) if codes.size % 2 else codes).view("<u2")
+    return (twos * np.uint16(0x1001) >> 8).astype(np.uint8)  # both codes meet in the upper byte of the product
 
 
 def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> tuple[Bytes, int]:
@@ -179,4 +191,5 @@ def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Le
         raise BrokenCodeError(f"the gaps do not lead to places among {levels.size} levels")
     found = np.zeros(places.size, np.int16)
     kernels.read(Coding.ELIAS_SPARSE, data[start:], bits - 8 * start, s, found)
+    levels.fill(0)
     levels[places] = found

@@ -87,16 +87,19 @@ def qsgd_cases(gradient: NDArray[np.float32]) -> list[Case]:
     found = []
     for bits, bar, aim in ((4, 2.5, 1.4), (8, 2.4, 1.3)):
         s = (1 << (bits - 1)) - 1
-        coded = ops.quantise_fixed(gradient, d, s, False, 1, 0)
 
-        def quantise(s: int = s) -> None:
-            ops.quantise_fixed(gradient, d, s, False, 1, 0)
+        def quantise(number: int, span: slice, s: int = s) -> tuple[Any, ...]:
+            norms, levels = ops.quantise(gradient[span], d, s, False, 1, number)
+            return norms, *encode_levels(Coding.FIXED, levels, s), levels.size
 
-        def decode(coded: Any = coded, bits: int = bits) -> None:
-            ops.decode_fixed(coded[1], coded[0], d, bits, out, False)
+        coded = [quantise(number, span) for number, span in enumerate(spans)]
 
-        found.append(Case(f"qsgd {bits} bit", quantise, bar, aim))
-        found.append(Case(f"qsgd {bits} bit decode", decode, 0.75, 0.6))
+        def decode(number: int, span: slice, s: int = s, coded: list[Any] = coded) -> None:
+            norms, coding, data, bits, count = coded[number]
+            ops.dequantise(decode_levels(coding, data, bits, count, s), norms, d, s, out[span], False)
+
+        found.append(Case(f"qsgd {bits} bit", each(quantise), bar, aim))
+        found.append(Case(f"qsgd {bits} bit decode", each(decode), 0.75, 0.6))
     levels = [ops.quantise(gradient[span], d, 23, True, 1, number)[1] for number, span in enumerate(spans)]
     bars = {Coding.HUFFMAN: (3.0, 4.0), Coding.ELIAS_DENSE_NZ: (5 / copy_ns, 10 / copy_ns)}
     for coding in (Coding.HUFFMAN, Coding.ELIAS_DENSE, Coding.ELIAS_DENSE_NZ, Coding.ELIAS_SPARSE):

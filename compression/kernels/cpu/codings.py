@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, words_of
+from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, fixed_bits, words_of
 from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint32
 from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCodeError
 from kvstore.compression.kernels.huffman import canonical as canonical_python
@@ -148,6 +148,28 @@ def _read(
 
 
 @jit
+def _level(code: np.uint8, sign: int) -> Any:
+    """Return the level of a codeword of the fixed coding, whose highest bit is worth `sign`."""
+    return np.int16(sign - code) if code >= sign else np.int16(code)
+
+
+@jit
+def _read_aligned(data: Bytes, s: int, levels: Levels) -> Any:
+    """Read the fixed coding of s = 7 or 127 without a table; False for -0, the only pattern that is no codeword."""
+    valid = True
+    if s == 127:
+        for i in range(len(levels)):
+            levels[i] = _level(data[i], 128)
+            valid &= data[i] != 128
+    else:
+        for i in range(len(levels) // 2):
+            high, low = data[i] >> 4, data[i] & 15
+            levels[2 * i], levels[2 * i + 1] = _level(high, 8), _level(low, 8)
+            valid &= (high != 8) & (low != 8)
+    return valid
+
+
+@jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
     """Four codewords: the place behind them, and their bytes."""
     low, top, found = np.uint32(255), np.uint64(64 - MOST_LENGTH), uint32(0)
@@ -221,7 +243,7 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
     starts = (words[symbols] >> np.uint64(8)) << (np.uint64(64) - lengths)
     order = np.argsort(starts)
     starts, entries = starts[order], (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
-    head = 1 + s.bit_length() if coding == Coding.FIXED else MOST_LENGTH
+    head = fixed_bits(s) if coding == Coding.FIXED else MOST_LENGTH
     nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
     found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
     size = entries[found] & np.uint64(255)
@@ -231,7 +253,10 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
     padded = _padded(data)
-    _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
+    if coding == Coding.FIXED and s in (7, 127) and bits == 8 * data.size == levels.size * fixed_bits(s):
+        _check(_read_aligned(padded, s, levels))
+    else:
+        _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:

@@ -109,6 +109,18 @@ def test_twins_write_the_same_bits_and_read_them_back(s: int, rng: np.random.Gen
         assert exact.pop(Coding.AUTO) == min(exact.values())
 
 
+@pytest.mark.parametrize("s", [4, 5, 7, 64, 127])
+@pytest.mark.parametrize("times", [1, 2])
+def test_nibbles_and_bytes_hold_the_codewords_of_the_fixed_coding(s: int, times: int) -> None:
+    levels = np.tile(np.arange(-s, s + 1, dtype=np.int16), times)
+    _, data, bits = encode(Coding.FIXED, levels, s)
+    expected = "".join(codings.codeword(Coding.FIXED, level, s) for level in levels.tolist())
+    assert "".join(map(str, np.unpackbits(data))) == expected + "0" * (-bits % 8)
+    assert results(Coding.FIXED, data, bits, levels.size, s) == [levels.tobytes()] * 2
+    data[0] = 0x80  # -0
+    assert results(Coding.FIXED, data, bits, levels.size, s) == [None, None]
+
+
 @pytest.mark.parametrize("s", [1, 300])
 def test_long_distances(s: int) -> None:
     """Beyond every table."""
