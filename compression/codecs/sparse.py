@@ -106,7 +106,16 @@ class SparseCodec(Codec):
         return Sent(values, open_indices(gaps, values.size, ctx))
 
     def add(self, opened: Opened, out: Array) -> None:
-        add_into(out, kernels_for("sparse", out).scatter_add, *opened)
+        add_into(out, scatter_add, *opened)
+
+
+def scatter_add(values: Array, indices: Array, out: Array) -> None:
+    """out[indices] += values. No index occurs twice."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        if isinstance(out, np.ndarray):
+            np.add.at(out, indices, values)  # in one pass, as fast as a compiled loop
+        else:
+            out[indices] += values
 
 
 def open_values(payload: Payload, ctx: Context) -> tuple[Array, Array]:

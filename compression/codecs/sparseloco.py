@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 
 from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Payload, State
-from kvstore.compression.codecs.sparse import count_of, max_gap_bytes, open_indices, pack_gaps
+from kvstore.compression.codecs.sparse import count_of, max_gap_bytes, open_indices, pack_gaps, scatter_add
 from kvstore.compression.conversions import on_host
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.payloads import add_into, payload_bytes, payload_error, payload_integer
@@ -73,7 +73,7 @@ class SparseLoco(Codec):
         return np.where(negative, -magnitudes, magnitudes), open_indices(gaps, count, ctx)
 
     def add(self, opened: Opened, out: Array) -> None:
-        add_into(out, kernels_for("sparse", out).scatter_add, *opened)
+        add_into(out, scatter_add, *opened)
 
 
 def _value_bytes(count: int) -> int:

@@ -21,6 +21,7 @@ from rich.table import Table
 
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.codecs.randomk import strata
+from kvstore.compression.codecs.sparse import scatter_add
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels import choose as kernels
@@ -163,7 +164,7 @@ def sparse_cases(folder: str, gradient: NDArray[np.float32]) -> list[Case]:
     return [
         Case("exact top 1 %", lambda: sparse.select_largest(gradient, k), 1.7, 1.25),
         Case("random 1 %: draw, gather", lambda: gradient[draw(n, k, 1, 0)[0]], 0.7, 0.5),
-        Case("random 1 %: scatter-add", lambda: sparse.scatter_add(values, indices, out), 0.4, 0.27),
+        Case("random 1 %: scatter-add", lambda: scatter_add(values, indices, out), 0.4, 0.27),
     ]
 
 

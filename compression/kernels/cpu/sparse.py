@@ -10,11 +10,10 @@ import math
 
 import numpy as np
 
-from kvstore.compression.kernels.cpu.pointers import AHEAD, jit, prefetch, read, uint8, uint32, write
+from kvstore.compression.kernels.cpu.pointers import AHEAD, jit, prefetch, read, uint8, uint32
 from kvstore.compression.kernels.reference import sparse as sparse_numpy
 from kvstore.compression.kernels.reference.sparse import MAGNITUDE, Indices
 from kvstore.compression.kernels.reference.twobit import Floats, Words
-from kvstore.errors import ArrayError
 
 _PIECE = 1024  # elements looked at at once, in scratch that stays in the L1 cache
 _SAMPLED = 64, 400  # the threshold comes from every 64th element of a chunk, every 400th of a large array
@@ -49,16 +48,6 @@ def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitude
     return count
 
 
-@jit
-def _scatter_add(values: Floats, indices: Indices, out: Floats) -> None:
-    for base in range(0, len(values), _PIECE):
-        sent, where = values[base : base + _PIECE], indices[base : base + _PIECE]
-        for i in range(len(where)):
-            prefetch(out, where[i])
-        for i in range(len(where)):
-            out[where[i]] += sent[i]
-
-
 def select_largest(x: Floats, k: int) -> Indices:
     x = read(x, np.float32, x.size)
     if not 0 < k < x.size or x.size < _SMALL:
@@ -85,11 +74,3 @@ def _sampled_threshold(x: Floats, k: int) -> int:
     expected = k * sample.size / x.size
     rank = min(int(expected + 4 * math.sqrt(expected)) + 4, sample.size)
     return max(int(np.partition(sample, sample.size - rank)[sample.size - rank]), 1)
-
-
-def scatter_add(values: Floats, indices: Indices, out: Floats) -> None:
-    n, count = out.size, indices.size
-    values, indices = read(values, np.float32, count), read(indices, np.int64, count)
-    if count and not 0 <= int(indices.min()) <= int(indices.max()) < n:
-        raise ArrayError(f"indices {indices.min()}..{indices.max()} of {n} elements")
-    _scatter_add(values, indices, write(out, np.float32, n))

@@ -27,12 +27,6 @@ def select_largest(x: Floats, k: int) -> Indices:
     return np.sort(np.concatenate([above, equal[: k - above.size]]))
 
 
-def scatter_add(values: Floats, indices: Indices, out: Floats) -> None:
-    """out[indices] += values."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        out[indices] += values
-
-
 def gaps_of(indices: Indices, largest: int) -> Indices:
     """How many elements lie before each index, after the one before it.
 

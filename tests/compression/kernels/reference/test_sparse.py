@@ -6,11 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import pytest
 
-from kvstore.compression.kernels.cpu import sparse as sparse_numba
+from kvstore.compression.codecs.sparse import scatter_add
 from kvstore.compression.kernels.reference import sparse as reference
-from kvstore.errors import ArrayError
 
 LENGTHS = (1, 2, 10, 1000, 8191, 8192, 20_000, 300_000)
 Load = Callable[[str], Any]
@@ -37,17 +35,8 @@ def test_selection_is_exact_and_ties_go_to_the_lowest_index(twin_of: Load, rng: 
                     assert np.array_equal(selected, expected), (n, k)
 
 
-def test_scattering_of_twins(twin_of: Load) -> None:
-    indices, values = np.array([0, 70_000, 99_999]), np.array([1, 2, 3], np.float32)
-    for kernels in (reference, twin_of("sparse")):
-        out = np.ones(100_000, np.float32)
-        kernels.scatter_add(values, indices, out)
-        assert out[indices].tolist() == [2, 3, 4]
-        assert out.sum() == 100_006
-
-
-def test_compiled_scattering_refuses_what_lies_outside() -> None:
-    out, values = np.zeros(10, np.float32), np.ones(1, np.float32)
-    for index in (-1, 10):
-        with pytest.raises(ArrayError):
-            sparse_numba.scatter_add(values, np.array([index]), out)
+def test_scattered_values_are_added() -> None:
+    indices, out = np.array([0, 70_000, 99_999]), np.ones(100_000, np.float32)
+    scatter_add(np.array([1, 2, 3], np.float32), indices, out)
+    assert out[indices].tolist() == [2, 3, 4]
+    assert out.sum() == 100_006
