@@ -14,7 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, fixed_bits, words_of
-from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint32
+from kvstore.compression.kernels.cpu import pointers
+from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint8, uint32
 from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCodeError
 from kvstore.compression.kernels.huffman import canonical as canonical_python
 from kvstore.compression.kernels.huffman import code_lengths as code_lengths_python
@@ -150,7 +151,7 @@ def _read(
 @jit
 def _level(code: np.uint8, sign: int) -> Any:
     """Return the level of a codeword of the fixed coding, whose highest bit is worth `sign`."""
-    return np.int16(sign - code) if code >= sign else np.int16(code)
+    return np.int8(sign - code) if uint8(code & sign) else np.int8(code)
 
 
 @jit
@@ -163,7 +164,7 @@ def _read_aligned(data: Bytes, s: int, levels: Levels) -> Any:
             valid &= data[i] != 128
     else:
         for i in range(len(levels) // 2):
-            high, low = data[i] >> 4, data[i] & 15
+            high, low = uint8(data[i] >> 4), uint8(data[i] & 15)
             levels[2 * i], levels[2 * i + 1] = _level(high, 8), _level(low, 8)
             valid &= (high != 8) & (low != 8)
     return valid
@@ -252,10 +253,10 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
-    padded = _padded(data)
     if coding == Coding.FIXED and s in (7, 127) and bits == 8 * data.size == levels.size * fixed_bits(s):
-        _check(_read_aligned(padded, s, levels))
+        _check(_read_aligned(pointers.read(data, np.uint8, data.size), s, levels))
     else:
+        padded = _padded(data)
         _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
 
 

@@ -11,7 +11,7 @@ import numpy as np
 from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.cpu.dense import max_bits, sum_lanes, sums_of_squares
 from kvstore.compression.kernels.cpu.philox import fill_dither
-from kvstore.compression.kernels.cpu.pointers import float32, jit, read, uint32, write
+from kvstore.compression.kernels.cpu.pointers import float32, jit, prefetch, read, uint32, write
 from kvstore.compression.kernels.reference.dense import LANES
 from kvstore.compression.kernels.reference.twobit import Floats
 from kvstore.parameters import FLOAT32_MAX
@@ -68,6 +68,8 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
             if not add:
                 target[:] = float32(0)
             continue
+        for line in range(0, min(d, _BLOCK), 16):
+            prefetch(out, bucket * d + d + line)
         values = levels[at : at + len(target)]
         at += len(target)
         if add:
