@@ -10,6 +10,8 @@ are divided by one plus that bound (`scaled`).
 
 Bytes: the buckets' norms as little-endian float32, then the codes of the buckets whose norm is not 0, bit after bit
 (see `codings`). The payload's meta names levels, bucket size, coding and the exact number of bits.
+
+Two relatives write the same payloads, with one level: `terngrad` and `topsum`, at the end of this file.
 """
 
 from __future__ import annotations
@@ -19,21 +21,27 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import numpy as np
+from numpy.typing import NDArray
 
-from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Payload, State, parameter_error
+from kvstore.compression.codec import Array, Codec, Context, Opened, Params, Payload, Scaled, State, parameter_error
 from kvstore.compression.conversions import on_host
+from kvstore.compression.kernels import codings
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.codings import MOST_LEVELS, MOST_UNARY, Coding, decode, encode, fixed_bits, most_bits
 from kvstore.compression.kernels.huffman import BrokenCodeError
 from kvstore.compression.kernels.philox import dither_key
+from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.payloads import (
+    MOST_SHARE,
     add_into,
     payload_bytes,
     payload_choice,
     payload_error,
     payload_integer,
+    share_of_codes,
     write_into,
 )
+from kvstore.parameters import FLOAT32_MAX
 
 _MOST_BUCKET = 2**31
 _MOST_BITS = 2**34  # of a payload
@@ -146,3 +154,124 @@ class Qsgd(LevelCodec):
             smaller = (norms / (1 + self.omega(ctx.n))).astype(np.float32)
             norms = np.where(norms > 0, np.maximum(smaller, _TINY), norms)  # 0 would say that there are no codes
         return level_payload(norms, levels, self.s, self.d, self.params.coding), state
+
+
+class TernGradParams(Params, frozen=True, tag="terngrad"):
+    """clip: of magnitudes, in units of the root mean square of the bucket; 0 does not clip, and is unbiased.
+
+    bucket_size: elements that share a scale. scaled: divide by 1 + the largest variance, for error feedback.
+    """
+
+    clip: Annotated[float, msgspec.Meta(ge=0)] = 2.5
+    bucket_size: Annotated[int, msgspec.Meta(ge=64, le=65536, multiple_of=64)] = 512
+    scaled: bool = False
+
+
+class TernGrad(LevelCodec, Scaled):
+    """TernGrad: -s, 0 or s at random, two bits each.
+
+    Wen et al. (arXiv:1705.07878), section 3: P(+-s) = |x| / s. Each bucket has its own scale s, the largest magnitude
+    after clipping (section 3.3). The clip is 2.5 times the root mean square, the standard deviation of gradients whose
+    mean is zero; it makes the scale smaller and the result biased towards zero. A bucket of zeros decodes to exact
+    zeros. The paper's workers agree on one scale before each round, so that servers add integers; here each scale
+    travels with its payload and servers add decoded values, which saves that round trip.
+
+    The rounding, the bytes and the meta are those of `qsgd` with one level, the norm `max` and the fixed coding. Its
+    variance is up to (sqrt(bucket_size) - 1) / 2 times the input: error feedback would diverge and is refused, unless
+    `scaled` divides the values by one plus that number.
+    """
+
+    params_type = TernGradParams
+    params: TernGradParams
+    usual_shares = 0.0, MOST_SHARE
+
+    def __init__(self, params: Params | None = None) -> None:
+        super().__init__(params)
+        bucket_size, scaled = self.params.bucket_size, self.params.scaled
+        self.unbiased = self.params.clip == 0 and not scaled
+        self.feedback = self.takes_feedback = scaled
+        self.qsgd = Qsgd(QsgdParams(levels=1, bucket_size=bucket_size, coding=Coding.FIXED, scaled=scaled))
+
+    def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        return self.qsgd.max_bytes(n, dtype)
+
+    def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        if self.params.clip and ctx.n:
+            x = clipped(x, self.params.clip, self.params.bucket_size)
+        return self.qsgd.encode(x, state, ctx)
+
+    def share_sent(self, payload: Payload, ctx: Context) -> float:
+        return share_of_codes(payload.data[4 * blocks_of(ctx.n, self.params.bucket_size) :], ctx.n)
+
+    def advice(self, threshold: float) -> str:
+        clip = self.params.clip
+        return f"clip is {clip:g} times the root mean square, which cuts off most of it; 2.5 is the default"
+
+
+def clipped(x: Array, clip: float, bucket: int) -> Array:
+    """x with no magnitude above `clip` times the root mean square of its bucket."""
+    full = x.size // bucket * bucket
+    parts = []
+    for rows in (x[:full].reshape(-1, bucket), x[full:].reshape(1, -1)):
+        if rows.size:
+            limit = clip * np.sqrt(np.square(rows, dtype=np.float64).mean(axis=1, keepdims=True))
+            limit = np.minimum(limit, FLOAT32_MAX).astype(np.float32)
+            parts.append(rows.clip(-limit, limit).reshape(-1))
+    return np.concatenate(parts)
+
+
+class TopsumParams(Params, frozen=True, tag="topsum"):
+    """Top-sum has no parameters of its own."""
+
+
+class Topsum(LevelCodec):
+    """The largest elements that together reach the norm; deterministic, for the full gradients of one worker.
+
+    The deterministic quantiser of QSGD (Alistarh et al., NIPS 2017, appendix on quantised gradient descent): I(v) is
+    the smallest set of largest |v_i| with sum at least |v|_2, Q(v)_i = |v|_2 sgn(v_i) on I, else 0. Then v.Q >= |v|^2,
+    |I| <= ceil(sqrt n) and |Q|^2 = |I| |v|^2. Of equal elements the first are taken.
+
+    It is biased and no contraction: for full gradients of one worker. The sum of several workers' Q is not the Q of
+    their sum, so a store of several workers refuses it (`one_worker`).
+
+    The bytes and the meta are those of `qsgd` with one level, one bucket and the sparse coding: at most ceil(sqrt n)
+    distances and signs. There is no CUDA twin, as one sort over the key decides everything.
+    """
+
+    params_type = TopsumParams
+    unit = "key"
+    takes_feedback = False
+    one_worker = True
+
+    def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        """ceil(sqrt n) signs and gaps; gaps that sum to n are longest in code where they are equal."""
+        most = most_held(n)
+        return 14 + most * (len(codings.omega(2 * -(-n // max(most, 1)) + 1)) + 3) // 8 + n // 10_000
+
+    def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        v = on_host(x)
+        places, norm = select(v)
+        levels = np.zeros(ctx.n if places.size else 0, np.int16)
+        levels[places] = np.where(v[places] < 0, -1, 1)
+        norms = np.full(min(ctx.n, 1), norm, np.float32)
+        return level_payload(norms, levels, 1, max(ctx.n, 1), Coding.ELIAS_SPARSE), state
+
+
+def most_held(n: int) -> int:
+    """ceil(sqrt n): no more elements are ever sent."""
+    return math.isqrt(n - 1) + 1 if n else 0
+
+
+def select(v: NDArray[np.float32]) -> tuple[NDArray[np.int64], float]:
+    """The indices of I(v) in increasing order, and the norm; nothing for a vector of zeros."""
+    size = np.abs(v.astype(np.float64))
+    norm = math.sqrt(float(size @ size))
+    if norm == 0:
+        return np.zeros(0, np.int64), 0.0
+    most = most_held(v.size)
+    least = np.partition(size, v.size - most)[v.size - most]
+    candidates = np.flatnonzero(size >= least)
+    order = candidates[np.argsort(-size[candidates], kind="stable")][:most]
+    # sums in another order than the norm's: without the slack one element too many might be taken
+    count = int(np.searchsorted(np.cumsum(size[order]), norm * (1 - 1e-15))) + 1
+    return np.sort(order[:count]), min(norm, FLOAT32_MAX)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.codec import Context
-from kvstore.compression.codecs.terngrad import TernGrad, TernGradParams
+from kvstore.compression.codecs.qsgd import TernGrad, TernGradParams
 from kvstore.compression.registry import feedback_enabled, parse_params
 from kvstore.errors import ParameterError
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.codec import Context
-from kvstore.compression.codecs.topsum import select
+from kvstore.compression.codecs.qsgd import select
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import codec_named, parse_params
 from kvstore.errors import ConfigError

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.compression.codec import Context, Payload
-from kvstore.compression.codecs.topsum import Topsum, most_held, select
+from kvstore.compression.codecs.qsgd import Topsum, most_held, select
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import parse_params
 from kvstore.errors import ParameterError, PayloadError
