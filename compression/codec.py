@@ -164,6 +164,8 @@ class Codec(ABC):
     """Its range: elements of a larger magnitude may be cut off, whatever the others are."""
     suits_pulls: bool = False
     """The error of one message is well below what it encodes, so that servers may send values with it."""
+    pull_condition: ClassVar[str] = ""
+    """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
 
     def __init__(self, params: Params | None = None) -> None:
         self.params = params or self.params_type()

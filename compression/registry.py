@@ -26,6 +26,8 @@ ENTRY_POINTS = "gradkv.codecs"
 
 _CODECS: dict[str, str | type[Codec]] = {
     "none": "kvstore.compression.codecs.none:NoneCodec",
+    "eden": "kvstore.compression.codecs.eden:Eden",
+    "drive": "kvstore.compression.codecs.eden:Drive",
     "2bit": "kvstore.compression.codecs.twobit:TwoBit",
     "qsgd": "kvstore.compression.codecs.qsgd:Qsgd",
     "topsum": "kvstore.compression.codecs.qsgd:Topsum",
@@ -39,8 +41,6 @@ _CODECS: dict[str, str | type[Codec]] = {
     "terngrad": "kvstore.compression.codecs.qsgd:TernGrad",
     "natural": "kvstore.compression.codecs.natural:Natural",
     "dgc": "kvstore.compression.codecs.sparse:Dgc",
-    "drive": "kvstore.compression.codecs.eden:Drive",
-    "eden": "kvstore.compression.codecs.eden:Eden",
     "ef21": "kvstore.compression.codecs.sparse:Ef21",
     "powersgd": "kvstore.compression.codecs.powersgd:PowerSgd",
     "sparseloco": "kvstore.compression.codecs.sparseloco:SparseLoco",
@@ -51,7 +51,6 @@ CODECS: Mapping[str, str | type[Codec]] = MappingProxyType(_CODECS)
 AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "eden", "bits": 2})
 """What the type `auto` stands for, in pushes and in pulls: it costs no accuracy and needs no tuning."""
 
-_FOR_PULLS = "none, auto, eden from 2 bits, qsgd from 4 bits with norm max, int8, fp8, fp16 or bf16"
 _FOR_PUSHES_ALONE = ("error_feedback", "momentum", "on_nonfinite", "pull", "warmup_rounds")
 
 _SAMPLE = (1024, 1024)  # the shape of the key over which bits per element are counted
@@ -166,9 +165,9 @@ def parse_pull(given: object) -> Params | Literal["none"]:
         try:
             setting = json.loads(given) if given.startswith("{") else {"type": given}
         except ValueError:
-            raise parameter_error("pull", given, _FOR_PULLS) from None
+            raise parameter_error("pull", given, allowed_for_pulls()) from None
     if not isinstance(setting, Mapping):
-        raise parameter_error("pull", given, _FOR_PULLS)
+        raise parameter_error("pull", given, allowed_for_pulls())
     for name in _FOR_PUSHES_ALONE:
         if name in setting:
             raise parameter_error("pull", given, f"a codec without {name!r}, which is a parameter of pushes")
@@ -182,8 +181,15 @@ def parse_pull(given: object) -> Params | Literal["none"]:
             if codec.feedback
             else "changes pulled values too much with these parameters"
         )
-        raise parameter_error("pull", given, f"{_FOR_PULLS}: {params.type} {reason}")
+        raise parameter_error("pull", given, f"{allowed_for_pulls()}: {params.type} {reason}")
     return params
+
+
+def allowed_for_pulls() -> str:
+    """Say what the parameter `pull` may be: the codecs that suit pulls with their default parameters."""
+    codecs = [codec for codec in map(codec_named, _CODECS) if codec.suits_pulls]
+    *names, last = (f"{codec.params.type} {codec.pull_condition}".strip() for codec in codecs)
+    return f"none, auto, {', '.join(names)} or {last}"
 
 
 def params_to_strings(params: Params) -> dict[str, str]:
@@ -227,7 +233,9 @@ def describe(names: Iterable[str] | None = None) -> list[CodecRow]:
 def _row(name: str) -> CodecRow:
     codec = codec_named(name)
     parameters = tuple(
-        ParameterRow(info.name, _default(info), _FOR_PULLS if info.name == "pull" else allowed_values(info.type))
+        ParameterRow(
+            info.name, _default(info), allowed_for_pulls() if info.name == "pull" else allowed_values(info.type)
+        )
         for info in fields_of(codec.params_type)
     )
     summary = (type(codec).__doc__ or "").strip().splitlines()[0]

@@ -58,6 +58,7 @@ class Eden(Codec):
 
     params_type: ClassVar[type[Params]] = EdenParams
     params: DriveParams
+    pull_condition = "from 2 bits"
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

@@ -129,6 +129,7 @@ class Qsgd(LevelCodec):
     params_type = QsgdParams
     params: QsgdParams
     unbiased = True
+    pull_condition = "from 4 bits with norm max"
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)

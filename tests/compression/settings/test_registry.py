@@ -193,6 +193,12 @@ def test_codecs_with_small_errors_suit_pulls(name: str) -> None:
     assert parse_params({"type": "1bit", "pull": name}).pull == parse_params({"type": name})
 
 
+def test_a_new_codec_that_suits_pulls_is_offered_for_them(noisy: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Noisy, "suits_pulls", True)
+    with pytest.raises(ParameterError, match="fp16, bf16, fp8, int8 or noisy: topk relies"):
+        parse_params({"type": "2bit", "pull": "topk"})
+
+
 def test_auto_is_two_bits_in_both_directions() -> None:
     two_bits = EdenParams(bits=2)
     assert parse_params({"type": "auto"}) == EdenParams(bits=2, pull=two_bits)
