@@ -8,19 +8,16 @@ from __future__ import annotations
 
 import importlib
 import json
-import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from functools import cache
 from types import MappingProxyType
 from typing import Literal, cast
 
 import msgspec
-import numpy as np
 
 from kvstore.compression.codec import Codec, Params, parameter_error
 from kvstore.errors import ConfigError, UnknownNameError, nearest_first
-from kvstore.parameters import allowed_values, convert_parameters, fields_of
+from kvstore.parameters import convert_parameters
 
 ENTRY_POINTS = "gradkv.codecs"
 
@@ -45,15 +42,11 @@ _CODECS: dict[str, str | type[Codec]] = {
     "powersgd": "kvstore.compression.codecs.powersgd:PowerSgd",
     "sparseloco": "kvstore.compression.codecs.sparseloco:SparseLoco",
 }
-CODECS: Mapping[str, str | type[Codec]] = MappingProxyType(_CODECS)
-"""What is registered, without entry points; a view, not to be changed."""
 
 AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "eden", "bits": 2})
 """What the type `auto` stands for, in pushes and in pulls: it costs no accuracy and needs no tuning."""
 
 _FOR_PUSHES_ALONE = ("error_feedback", "momentum", "on_nonfinite", "pull", "warmup_rounds")
-
-_SAMPLE = (1024, 1024)  # the shape of the key over which bits per element are counted
 
 
 def register(name: str, codec: str | type[Codec]) -> None:
@@ -202,50 +195,11 @@ def params_to_strings(params: Params) -> dict[str, str]:
     return texts
 
 
-@dataclass(frozen=True, slots=True)
-class ParameterRow:
-    """One parameter of a codec, as its type says."""
-
-    name: str
-    default: str
-    allowed: str
-
-
-@dataclass(frozen=True, slots=True)
-class CodecRow:
-    """What there is to know of a codec before using it; nothing of it is written by hand.
-
-    codec: with default parameters. bits_per_element: the most that float32 takes.
-    """
-
-    name: str
-    codec: Codec
-    summary: str
-    parameters: tuple[ParameterRow, ...]
-    bits_per_element: float
-
-
-def describe(names: Iterable[str] | None = None) -> list[CodecRow]:
-    """One row per registered codec, generated from the types."""
-    return [_row(name) for name in (known_names() if names is None else names)]
-
-
-def _row(name: str) -> CodecRow:
-    codec = codec_named(name)
-    parameters = tuple(
-        ParameterRow(
-            info.name, _default(info), allowed_for_pulls() if info.name == "pull" else allowed_values(info.type)
-        )
-        for info in fields_of(codec.params_type)
-    )
-    summary = (type(codec).__doc__ or "").strip().splitlines()[0]
-    return CodecRow(
-        name, codec, summary, parameters, 8 * codec.key_bytes(_SAMPLE, np.dtype(np.float32)) / math.prod(_SAMPLE)
-    )
-
-
-def _default(info: msgspec.structs.FieldInfo) -> str:
-    return "" if info.required or info.default is None else _text(info.default)
+def label(params: Params) -> str:
+    """Return the type, and the parameters that differ from their defaults: 'qsgd bits=8'."""
+    defaults = params_to_strings(codec_named(params.type).params)
+    changed = [f"{name}={text}" for name, text in params_to_strings(params).items() if defaults.get(name) != text]
+    return " ".join([params.type, *changed])
 
 
 def _text(value: object) -> str:

@@ -108,12 +108,11 @@ def check(timeout: float, **root: Any) -> int:
 @IMPORTS
 def codecs(imports: tuple[str, ...]) -> int:
     """List the codecs with their parameters."""
-    from kvstore.compression.registry import describe
     from kvstore.server.shard.node import import_modules
     from kvstore.server.status.report import print_codecs
 
     import_modules(imports)
-    print_codecs(describe())
+    print_codecs()
     return 0
 
 

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -21,7 +20,7 @@ from numpy.typing import NDArray
 from kvstore.compression.codec import Context, Params, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
-from kvstore.compression.registry import codec_named, known_names, make_codec, parse_params
+from kvstore.compression.registry import codec_named, known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
 from kvstore.errors import ArrayError, ParameterError
 from kvstore.server.tables import console, table
@@ -212,14 +211,6 @@ def _decode(arrays: Sequence[Floats], encoded: Sequence[Sequence[EncodedChunk]])
             context = Context(str(i), chunk.n, chunk.index, chunk.offset, round=LATE_ROUND)
             codec_named(chunk.codec).decode_add(chunk.payload, out[chunk.offset : chunk.offset + chunk.n], context)
     return outs, time.thread_time() - start
-
-
-def label(params: Params) -> str:
-    """Return the type and the parameters that are not the default: 'qsgd bits=8'."""
-    default: Any = type(params)()
-    changed = (f"{name}={getattr(params, name)}" for name in params.__struct_fields__
-             if getattr(params, name) != getattr(default, name))  # fmt: skip
-    return " ".join([params.type, *changed])
 
 
 def default_codecs() -> list[Params]:

@@ -7,14 +7,23 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
+import numpy as np
 from rich.table import Table
 
-from kvstore.compression.codec import Codec
-from kvstore.compression.registry import CodecRow, ParameterRow, params_to_strings, parse_params
+from kvstore.compression.codec import Codec, Params
+from kvstore.compression.registry import (
+    allowed_for_pulls,
+    codec_named,
+    known_names,
+    label,
+    params_to_strings,
+    parse_params,
+)
 from kvstore.errors import ConfigError, to_wire
 from kvstore.network.gossip_messages import GossipStatus
 from kvstore.network.messages import Status
 from kvstore.optimizer.spec import spec_from_json
+from kvstore.parameters import allowed_values, fields_of
 from kvstore.server.launch.output import counted, name
 from kvstore.server.status.ask import Finding, JobStatus
 from kvstore.server.tables import console, percentage, plain, ratio, size, table
@@ -75,28 +84,31 @@ def print_findings(findings: Sequence[Finding]) -> None:
             to.print(f"     {plain(finding.hint)}", soft_wrap=True)
 
 
-def print_codecs(rows: Sequence[CodecRow]) -> None:
+def print_codecs() -> None:
     """Print what every codec does, then the parameters; those that all codecs share are printed once."""
-    to = console()
-    shared = _shared(rows) if len(rows) > 1 else {}
     codecs = table("Codecs, with the most bits they take per element", ("type", "bits", "what it does"))
-    parameters = table("Parameters of single codecs", ("type", "parameter", "default", "allowed"))
-    for row in rows:
-        codecs.add_row(row.name, f"{row.bits_per_element:.2f}", f"{plain(row.summary)} ({_properties(row.codec)})")
-        special = [parameter for parameter in row.parameters if shared.get(parameter.name) != parameter]
-        for number, parameter in enumerate(special):
-            parameters.add_row("" if number else row.name, *_parameter(parameter))
-    if shared:
-        to.print("auto is eden with 2 bits, in both directions. It suits every optimizer.\n")
-    to.print(codecs)
-    to.print("")
-    to.print(parameters)
-    if shared:
-        common = table("Every codec also takes", ("parameter", "default", "allowed"))
-        for parameter in shared.values():
-            common.add_row(*_parameter(parameter))
-        to.print("")
-        to.print(common)
+    special = table("Parameters of single codecs", ("type", "parameter", "default", "allowed"))
+    common = table("Every codec also takes", ("parameter", "default", "allowed"))
+    shared = _parameters(codec_named("none").params)
+    for row in shared:
+        common.add_row(*row)
+    for codec_name in known_names():
+        codec = codec_named(codec_name)
+        bits = 8 * codec.key_bytes((1024, 1024), np.dtype(np.float32)) / 1024**2
+        summary = (type(codec).__doc__ or "").strip().partition("\n")[0]
+        codecs.add_row(codec_name, f"{bits:.2f}", f"{plain(summary)} ({_properties(codec)})")
+        for number, row in enumerate(row for row in _parameters(codec.params) if row not in shared):
+            special.add_row("" if number else codec_name, *map(plain, row))
+    console().print("auto is eden with 2 bits, in both directions. It suits every optimizer.\n")
+    console().print(codecs, "", special, "", common)
+
+
+def _parameters(defaults: Params) -> list[tuple[str, str, str]]:
+    """Return the name, the default and the allowed values of each parameter of a codec."""
+    texts = params_to_strings(defaults)
+    allowed = {field.name: allowed_values(field.type) for field in fields_of(type(defaults))}
+    allowed["pull"] = allowed_for_pulls()
+    return [(field, texts.get(field, ""), values) for field, values in allowed.items()]
 
 
 def _properties(codec: Codec) -> str:
@@ -107,18 +119,6 @@ def _properties(codec: Codec) -> str:
         "keeps the sum of what was sent": codec.accumulates,
     }  # fmt: skip
     return ", ".join(text for text, holds in named.items() if holds)
-
-
-def _shared(rows: Sequence[CodecRow]) -> dict[str, ParameterRow]:
-    """Return the parameters that all codecs have, with the default that most of them have."""
-    alike = Counter(parameter for row in rows for parameter in row.parameters)
-    times = Counter(parameter.name for row in rows for parameter in row.parameters)
-    ascending = sorted(alike, key=alike.__getitem__)
-    return {parameter.name: parameter for parameter in ascending if times[parameter.name] == len(rows)}
-
-
-def _parameter(row: ParameterRow) -> tuple[str, str, str]:
-    return plain(row.name), plain(row.default), plain(row.allowed)
 
 
 def _processes(status: Status) -> Table:
@@ -258,8 +258,5 @@ def compression_summary(setting: str | None) -> str:
         params = parse_params(decoded["params"], top_level=False)
     except (msgspec.DecodeError, KeyError, ConfigError):  # an older or newer release: shown as it came
         return setting
-    defaults = params_to_strings(parse_params({"type": params.type}, top_level=False))
-    texts = params_to_strings(params)
-    parts = [params.type, *(f"{field}={value}" for field, value in texts.items() if defaults.get(field) != value)]
     patterns = len(decoded.get("per_key") or ())
-    return " ".join([*parts, *([f"({patterns} key patterns)"] if patterns else [])])
+    return f"{label(params)} ({patterns} key patterns)" if patterns else label(params)

@@ -16,7 +16,6 @@ from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import (
     codec_class,
     codec_named,
-    describe,
     known_names,
     make_codec,
     params_to_strings,
@@ -55,14 +54,13 @@ def decoded(codec: Codec, payload: Payload, ctx: Context) -> Any:
 
 
 def test_is_described_and_parsed_by_its_own_words(name: str, codec: Codec) -> None:
-    (row,) = describe([name])
-    assert row.name == name == codec.params.type
-    assert row.summary
+    assert name == codec.params.type
+    assert type(codec).__doc__
     assert codec.unit in ("chunk", "key")
     assert isinstance(codec, Codec)
     assert parse_params(params_to_strings(codec.params), top_level=False) == codec.params
     assert {"min_elements", "on_nonfinite", "error_feedback", "momentum", "warmup_rounds", "seed", "pull"} <= {
-        parameter.name for parameter in row.parameters
+        *codec.params.__struct_fields__
     }
 
 

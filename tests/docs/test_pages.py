@@ -68,7 +68,7 @@ def test_a_codec_of_ones_own(run_job: Any, tmp_path: Path, monkeypatch: pytest.M
     (tmp_path / "scale8.py").write_text(codec)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    monkeypatch.setattr(registry, "_CODECS", {**registry.CODECS})
+    monkeypatch.setattr(registry, "_CODECS", {**registry._CODECS})
     import_modules(["scale8"])
     for (text,) in run_job(program):
         assert [float(number) for number in text.strip("[] ").split()] == pytest.approx([0, 2, -25.4, 0])

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from importlib.metadata import EntryPoint
 from typing import Any, ClassVar
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -19,7 +18,6 @@ from kvstore.compression.codecs.twobit import TwoBit, TwoBitParams
 from kvstore.compression.registry import (
     codec_class,
     codec_named,
-    describe,
     feedback_enabled,
     known_names,
     make_codec,
@@ -56,14 +54,9 @@ def noisy(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_every_built_in_codec_is_registered_by_the_name_of_its_parameters() -> None:
-    assert {"none", "2bit", "1bit", "topk", "powersgd", "ef21"} <= set(registry.CODECS)
-    for name in registry.CODECS:
+    assert {"none", "2bit", "1bit", "topk", "powersgd", "ef21"} <= set(known_names())
+    for name in known_names():
         assert codec_class(name).params_type().type == name
-
-
-def test_the_public_view_cannot_be_changed() -> None:
-    with pytest.raises(TypeError):
-        registry.CODECS["2bit"] = Noisy  # type: ignore[index]
 
 
 def test_a_taken_name_is_refused() -> None:
@@ -231,16 +224,3 @@ def test_decoders_are_shared() -> None:
     assert codec_named("2bit") is codec_named("2bit")
     with pytest.raises(UnknownNameError):
         codec_named("3bit")
-
-
-def test_description_comes_from_the_types() -> None:
-    rows = {row.name: row for row in describe()}
-    assert sorted(rows) == known_names()
-    two_bit = rows["2bit"]
-    codec = two_bit.codec
-    assert (two_bit.bits_per_element, codec.unit, codec.unbiased, codec.feedback) == (2.0, "chunk", False, True)
-    assert rows["none"].bits_per_element == 32.0
-    assert [row.name for row in two_bit.parameters] == [info.name for info in msgspec.structs.fields(TwoBitParams)]
-    threshold = next(row for row in two_bit.parameters if row.name == "threshold")
-    assert (threshold.default, threshold.allowed) == ("auto", "a finite number > 0 or auto")
-    assert two_bit.summary.startswith("2-bit compression")

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from kvstore.compression.registry import known_names
+from kvstore.compression.registry import known_names, label
 from kvstore.errors import ArrayError, ParameterError, UnknownNameError
 from kvstore.server.measure import codecs as bench
 from kvstore.server.measure.codecs import Figure
@@ -32,8 +32,8 @@ def test_what_is_no_bandwidth_is_refused(text: str) -> None:
 
 
 def test_codecs_are_read() -> None:
-    assert bench.label(bench.parse_codec("2bit,threshold=2")) == "2bit threshold=2.0"
-    assert bench.label(bench.parse_codec("none")) == "none"
+    assert label(bench.parse_codec("2bit,threshold=2")) == "2bit threshold=2.0"
+    assert label(bench.parse_codec("none")) == "none"
     with pytest.raises(ParameterError, match="NAME=VALUE"):
         bench.parse_codec("2bit,threshold")
     with pytest.raises(UnknownNameError):

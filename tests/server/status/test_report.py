@@ -8,7 +8,7 @@ import re
 import msgspec
 import pytest
 
-from kvstore.compression.registry import describe, known_names
+from kvstore.compression.registry import codec_named, known_names
 from kvstore.errors import OperationTimeoutError
 from kvstore.network.messages import KeyStatus, ProcessStatus, Status
 from kvstore.optimizer.spec import make_spec, spec_to_json
@@ -124,17 +124,21 @@ def test_findings(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_every_codec_and_parameter_is_listed(capsys: pytest.CaptureFixture[str]) -> None:
-    print_codecs(describe())
+    print_codecs()
     codecs, per_codec, shared = (
         cells(part)[2:] for part in capsys.readouterr().out.partition("\n\n")[2].strip().split("\n\n")
     )
     assert [row[0] for row in codecs] == known_names()
+    rows = {row[0]: row for row in codecs}
+    assert (rows["2bit"][1], rows["none"][1]) == ("2.00", "32.00")
+    assert rows["2bit"][2].startswith("2-bit compression")
+    assert rows["2bit"][2].endswith("(biased, contraction, linear, keeps a residual)")
     assert next(row[2] for row in codecs if row[0] == "topk").endswith("(biased, contraction, keeps a residual)")
     assert ["2bit", "threshold", "auto", "a finite number > 0 or auto"] in per_codec
     assert ["warmup_rounds", "0", "an integer >= 0"] in shared
     assert ["momentum", "0.0", "a finite number >= 0 and < 1"] in shared
     assert ["momentum", "0.9", "a finite number >= 0 and < 1"] in per_codec  # dgc's
-    parameters = sum(len(codec.parameters) for codec in describe())
+    parameters = sum(len(codec_named(name).params.__struct_fields__) for name in known_names())
     assert len(per_codec) - 1 + len(shared) * len(known_names()) == parameters
 
 
@@ -143,18 +147,11 @@ def test_names_stay_whole_where_the_output_is_narrow_or_no_terminal(
 ) -> None:
     monkeypatch.delenv("COLUMNS")
     monkeypatch.setattr("sys.__stdout__", None)  # as in a pipe
-    print_codecs(describe())
+    print_codecs()
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 80
     assert "…" not in out
     assert "warmup_stages" in out
-
-
-def test_one_codec_is_listed_with_all_its_parameters(capsys: pytest.CaptureFixture[str]) -> None:
-    print_codecs(describe(["2bit"]))
-    out = capsys.readouterr().out
-    assert "warmup_rounds" in out
-    assert "Every codec" not in out
 
 
 @pytest.mark.parametrize(
