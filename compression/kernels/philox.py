@@ -90,8 +90,9 @@ def words_numpy(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
 
 def words(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
     """As `words_numpy`, by the compiled kernel where there is one."""
-    draw = load("cpu", "philox").words if host_folder() == "cpu" else words_numpy
-    return cast("NDArray[np.uint32]", draw(key, chunk, n))
+    if host_folder() != "cpu":
+        return words_numpy(key, chunk, n)
+    return cast("NDArray[np.uint32]", load("cpu", "philox").words(np.uint64(key), chunk, n))
 
 
 def dither16(key: int, chunk: int, n: int) -> NDArray[np.uint16]:

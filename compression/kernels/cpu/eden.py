@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.compression.kernels.cpu.dense import sum_lanes, sums_of_squares
-from kvstore.compression.kernels.cpu.philox import fill_dither
+from kvstore.compression.kernels.cpu.philox import words
 from kvstore.compression.kernels.cpu.pointers import float32, intrinsic, ir, jit, read, types, uint32, write
 from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.kernels.reference.eden import LEVELS, largest_scale, padded_size
@@ -167,19 +167,11 @@ def _count(plane: Words) -> int:
 
 
 @jit
-def _signs(key: int, chunk: int, padded: int) -> Any:
-    """The words of the whole chunk's rotations."""
-    words = np.empty((padded // 32 + 3) // 4 * 4, np.uint32)
-    fill_dither(words, uint32(key), uint32(key >> 32), uint32(chunk), 0, len(words) // 4)
-    return words
-
-
-@jit
 def _encode(
-    values: Floats, padded: int, key: int, chunk: int, block: int, level: Floats, bits: int, scaled: bool, most: float,
-    scales: Floats, planes: Words,
+    values: Floats, padded: int, key: np.uint64, chunk: int, block: int, level: Floats, bits: int, scaled: bool,
+    most: float, scales: Floats, planes: Words,
 ) -> None:  # fmt: skip
-    signs, y, lengths = _signs(key, chunk, padded), np.empty(block, np.float32), np.empty(block // 32)
+    signs, y, lengths = words(key, chunk, padded // 32), np.empty(block, np.float32), np.empty(block // 32)
     sums, large = np.empty(block // 32, np.float32), np.empty(block // 32, np.uint32)
     for b in range(len(scales)):
         start = b * block
@@ -215,10 +207,10 @@ def _encode(
 
 @jit
 def _decode(
-    scales: Floats, planes: Words, padded: int, key: int, chunk: int, block: int, mask: Words, bits: int, add: bool,
-    target: Floats,
+    scales: Floats, planes: Words, padded: int, key: np.uint64, chunk: int, block: int, mask: Words, bits: int,
+    add: bool, target: Floats,
 ) -> None:  # fmt: skip
-    signs, level = _signs(key, chunk, padded), mask.view(np.float32)
+    signs, level = words(key, chunk, padded // 32), mask.view(np.float32)
     y, both = np.empty(block, np.float32), np.empty(block // 32, np.uint32)
     for b in range(len(scales)):
         start, scale = b * block, scales[b]
@@ -226,7 +218,6 @@ def _decode(
         lanes, first = width // 32, start // 32
         piece, rotated = target[start : start + width], y[:width]
         block_planes = planes[first * bits : (first + lanes) * bits]
-        words = rotated.view(np.uint32)
         _fill(rotated, block_planes[:lanes], level[0])
         for i in range(1, len(mask)):
             both[:lanes] = uint32(0xFFFFFFFF)
@@ -234,7 +225,7 @@ def _decode(
                 if i >> (plane - 1) & 1:
                     for j in range(lanes):
                         both[j] &= block_planes[plane * lanes + j]
-            _flip(words, both[:lanes], mask[i])
+            _flip(rotated.view(np.uint32), both[:lanes], mask[i])
         _transform(rotated)
         if not add:
             piece[:] = 0
@@ -259,16 +250,11 @@ def encode(x: Floats, key: int, chunk: int, block: int, bits: int, scaled: bool,
     padded = padded_size(x.size, block)
     x, scales = read(x, np.float32, x.size), write(scales, np.float32, blocks_of(x.size, block))
     rule, codes = (LEVELS[bits], bits, scaled, largest_scale(bits, block)), write(codes, np.uint32, padded // 32 * bits)
-    _encode(x, padded, _signed(key), chunk, block, *rule, scales, codes)
+    _encode(x, padded, np.uint64(key), chunk, block, *rule, scales, codes)
 
 
 def decode(scales: Floats, codes: Words, key: int, chunk: int, block: int, bits: int, add: bool, out: Floats) -> None:
     padded = padded_size(out.size, block)
     scales, codes = read(scales, np.float32, blocks_of(out.size, block)), read(codes, np.uint32, padded // 32 * bits)
     out = write(out, np.float32, out.size)
-    _decode(scales, codes, padded, _signed(key), chunk, block, _MASKS[bits], bits, add, out)
-
-
-def _signed(key: int) -> int:
-    """The same 64 bits as an int64, which is what compiled functions take."""
-    return key - (key >> 63 << 64)
+    _decode(scales, codes, padded, np.uint64(key), chunk, block, _MASKS[bits], bits, add, out)

@@ -39,7 +39,9 @@ def fill_dither(
         words[4 * j + 3] = c3
 
 
-def words(key: int, chunk: int, n: int) -> NDArray[np.uint32]:
-    drawn = np.empty(-(-n // 4) * 4, np.uint32)
-    fill_dither(drawn, np.uint32(key & 0xFFFFFFFF), np.uint32(key >> 32), np.uint32(chunk), 0, drawn.size // 4)
+@jit
+def words(key: np.uint64, chunk: int, n: int) -> NDArray[np.uint32]:
+    """Return the first n words of 32 bits of a chunk."""
+    drawn = np.empty((n + 3) // 4 * 4, np.uint32)
+    fill_dither(drawn, uint32(key), uint32(key >> _HALF), uint32(chunk), 0, len(drawn) // 4)
     return drawn[:n]

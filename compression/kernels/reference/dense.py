@@ -140,9 +140,9 @@ def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: 
         out += values
 
 
-def lane_sums(rows: NDArray[Any]) -> NDArray[Any]:
-    """The sum of each row in the fixed order that all twins keep (see LANES)."""
-    lanes = rows.reshape(rows.shape[0], rows.shape[1] // LANES, LANES)
+def lane_sums(rows: NDArray[Any], count: int = LANES) -> NDArray[Any]:
+    """Sum each row in `count` lanes, in the fixed order that all twins keep (see LANES)."""
+    lanes = rows.reshape(rows.shape[0], rows.shape[1] // count, count)
     total = lanes[:, 0].copy()
     for step in range(1, lanes.shape[1]):
         total += lanes[:, step]

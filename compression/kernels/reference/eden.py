@@ -17,6 +17,7 @@ import numpy as np
 from kvstore.compression.codec import Array
 from kvstore.compression.conversions import moved_to
 from kvstore.compression.kernels.philox import words
+from kvstore.compression.kernels.reference.dense import lane_sums
 from kvstore.parameters import FLOAT32_MAX
 
 LEAST_WIDTH = 64
@@ -159,10 +160,4 @@ def _negated(rows: Array, plane: Array) -> Array:
 
 def _sum(rows: Array) -> Array:
     """(m, 32, words) to (m,) float64: the elements of each word one after another, then the words by halves."""
-    total = rows[:, 0]
-    for k in range(1, 32):
-        total = total + rows[:, k]
-    while total.shape[1] > 1:
-        half = total.shape[1] // 2
-        total = total[:, :half] + total[:, half:]
-    return total[:, 0].astype(np.float64)
+    return lane_sums(rows.reshape(len(rows), -1), rows.shape[2]).astype(np.float64)
