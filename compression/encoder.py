@@ -38,7 +38,7 @@ from kvstore.compression.codec import (
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.compression.conversions import as_float32, moved_to, norm, on_host, saturated
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.compression.registry import codec_named, feedback_enabled, make_codec
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, CheckpointError, NonFiniteError
 from kvstore.parameters import FLOAT32_MAX
@@ -65,6 +65,11 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
     def nbytes(self) -> int:
         """Bytes on the wire, header not counted."""
         return self.payload.nbytes
+
+    def add_to(self, out: Array, encoder: KeyEncoder, rank: int = 0, round: int = 1) -> None:
+        """Add the decoded chunk to its part of `out`, a flat array of the encoder's key. Raises PayloadError."""
+        ctx = Context(encoder.key, self.n, self.index, self.offset, rank=rank, round=round, dtype=encoder.dtype)
+        codec_named(self.codec).decode_add(self.payload, out[self.offset : self.offset + self.n], ctx)
 
 
 class Prepared(msgspec.Struct, frozen=True, eq=False):
@@ -218,7 +223,12 @@ class KeyEncoder:
 
     def load_state(self, saved: Mapping[str, Array]) -> None:
         """Replace everything by what `state` returned; CheckpointError, and nothing is changed, if it does not fit."""
-        self.check_state(saved)
+        for name, values in saved.items():
+            if name in _WHOLE and (values.size != self.n or not np.isfinite(values).all()):
+                text = f"key {self.key!r}: the saved {name} has {values.size} elements, the key {self.n}, all finite"
+                raise CheckpointError(text, key=self.key)
+            if name not in _WHOLE and not _STATE.fullmatch(name):
+                raise CheckpointError(f"key {self.key!r}: unknown part {name!r} of a codec's state", key=self.key)
         self.reset()
         arrays = {name: np.array(saved[name], np.float32).reshape(-1) for name in _WHOLE if name in saved}
         self.residual, self.momentum = map(arrays.get, _WHOLE)
@@ -227,15 +237,6 @@ class KeyEncoder:
             if name.startswith("state/"):
                 _, self._states_of, start, field = name.split("/", 3)
                 self._states[int(start)] = {**self._states.get(int(start), {}), field: np.array(value)}
-
-    def check_state(self, saved: Mapping[str, Array]) -> None:
-        """Raise CheckpointError unless `load_state` can take this."""
-        for name, values in saved.items():
-            if name in _WHOLE and (values.size != self.n or not np.isfinite(values).all()):
-                text = f"key {self.key!r}: the saved {name} has {values.size} elements, the key {self.n}, all finite"
-                raise CheckpointError(text, key=self.key)
-            if name not in _WHOLE and not _STATE.fullmatch(name):
-                raise CheckpointError(f"key {self.key!r}: unknown part {name!r} of a codec's state", key=self.key)
 
     def _flat(self, gradient: Array) -> Array:
         if gradient.size != self.n or gradient.dtype.newbyteorder("=") != self.dtype:

@@ -22,10 +22,9 @@ from kvstore.bindings.torch.store import (
     propagating,
     refuse_asynchronous_store,
 )
-from kvstore.compression.codec import Context, Payload
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
-from kvstore.compression.registry import codec_named, make_codec
+from kvstore.compression.registry import make_codec
 from kvstore.errors import NonFiniteError, PayloadError
 from kvstore.machines.handle import Handle
 from kvstore.values.arrays import describe, host_view
@@ -287,11 +286,7 @@ class GroupCodecs:
                 raise PayloadError(f"the message of rank {rank} cannot be read: {error}") from error
             for name, number, chunks in pushes:
                 for chunk in chunks:
-                    dtype = self.encoders[name].dtype
-                    context = Context(name, chunk.n, chunk.index, chunk.offset, rank, number, dtype=dtype)
-                    total = totals[name][chunk.offset : chunk.offset + chunk.n]
-                    data = bytearray(chunk.payload.data)  # kernels are compiled for memory that can be written
-                    codec_named(chunk.codec).decode_add(Payload(data, chunk.payload.meta), total, context)
+                    chunk.add_to(totals[name], self.encoders[name], rank, number)
         for total in totals.values():
             total /= np.float32(len(messages))
         return totals

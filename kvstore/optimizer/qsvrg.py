@@ -27,9 +27,9 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from kvstore.compression.codec import CHUNK_ELEMENTS, Context, chunk_length
+from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.compression.registry import codec_named, parse_params
+from kvstore.compression.registry import parse_params
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 
@@ -152,8 +152,7 @@ class QSVRG:
         """What the others receive of this worker's push: encoding is a pure function of seed, rank, key and round."""
         encoder, out = self._mirrors[name], np.zeros(change.size)
         for chunk in encoder.encode(encoder.prepare(change, self._quantiser[name], self._round)):
-            ctx = Context(encoder.key, chunk.n, chunk.index, chunk.offset, dtype=encoder.dtype)
-            codec_named(chunk.codec).decode_add(chunk.payload, out[chunk.offset : chunk.offset + chunk.n], ctx)
+            chunk.add_to(out, encoder)
         return out.reshape(change.shape).astype(change.dtype)
 
     def _reduce(self, kind: str, values: Mapping[str, NDArray[Any]]) -> Values:

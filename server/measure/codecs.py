@@ -17,10 +17,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from kvstore.compression.codec import Context, Params, Scaled
+from kvstore.compression.codec import Params, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
-from kvstore.compression.registry import codec_named, known_names, label, make_codec, parse_params
+from kvstore.compression.registry import known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
 from kvstore.errors import ArrayError, ParameterError
 from kvstore.server.tables import console, table
@@ -158,10 +158,10 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
     """Encode and decode every array `repeats` times as a store does; the least times count."""
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
     encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
-    decoded, decode = _decode(arrays, encoded)
+    decoded, decode = _decode(encoders, encoded)
     for repeat in range(1, repeats):
         encode = min(encode, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
-        decode = min(decode, _decode(arrays, encoded)[1])
+        decode = min(decode, _decode(encoders, encoded)[1])
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
     sent, n = sum(chunk.nbytes for chunks in encoded for chunk in chunks), sum(x.size for x in arrays)
     return Figure(
@@ -203,13 +203,12 @@ def _encode(
     return encoded, time.thread_time() - start
 
 
-def _decode(arrays: Sequence[Floats], encoded: Sequence[Sequence[EncodedChunk]]) -> tuple[list[Floats], float]:
-    outs = [np.full(x.size, 0, np.float32) for x in arrays]  # not zeros: that memory would come while decoding
+def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedChunk]]) -> tuple[list[Floats], float]:
+    outs = [np.full(encoder.n, 0, np.float32) for encoder in encoders]  # np.zeros would map its pages while decoding
     start = time.thread_time()
-    for i, (out, chunks) in enumerate(zip(outs, encoded, strict=True)):
+    for out, encoder, chunks in zip(outs, encoders, encoded, strict=True):
         for chunk in chunks:
-            context = Context(str(i), chunk.n, chunk.index, chunk.offset, round=LATE_ROUND)
-            codec_named(chunk.codec).decode_add(chunk.payload, out[chunk.offset : chunk.offset + chunk.n], context)
+            chunk.add_to(out, encoder, round=LATE_ROUND)
     return outs, time.thread_time() - start
 
 

@@ -18,11 +18,9 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from kvstore.compression.codec import Context
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.kernels import choose as kernels
 from kvstore.compression.kernels import cuda as cuda_text
-from kvstore.compression.registry import codec_named
 
 SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"
 TWINS = [
@@ -87,8 +85,7 @@ def received(encoder: KeyEncoder, chunks: Iterable[EncodedChunk], dtype: Any = n
     """What a server makes of the chunks of one push."""
     out = np.zeros(encoder.n, dtype)
     for chunk in chunks:
-        ctx = Context(encoder.key, chunk.n, chunk.index, chunk.offset, dtype=encoder.dtype)
-        codec_named(chunk.codec).decode_add(chunk.payload, out[chunk.offset : chunk.offset + chunk.n], ctx)
+        chunk.add_to(out, encoder)
     return out
 
 
