@@ -26,6 +26,8 @@ BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 PACE = "rounds a minute"
 MOST = 600
 """Points of a curve that are kept; then each two become one."""
+NO_STATUS = Status(sequence=0, role=Role.SCHEDULER, rank=0, job="", num_workers=0, num_servers=0)
+"""A job without processes, which is shown until the scheduler's first status has come."""
 
 
 class Point(NamedTuple):
@@ -80,35 +82,36 @@ class History:
     """One job, as its scheduler saw it. Times are seconds of any clock that only goes forward.
 
     Attributes:
+        status, reports: the scheduler's latest status, and by rank the workers' reports in it.
         round: how many rounds the job has begun.
         round_times: how many rounds took at most each of `BUCKETS`, at last how many more; `round_seconds`: all.
         moved: when each worker began its latest round. curves: by name, what was logged, and `PACE`.
     """
 
     def __init__(self) -> None:
-        self.status: Status | None = None
+        self.status = NO_STATUS
         self.began = self.now = 0.0
         self.round = 0
         self.round_times = [0] * (len(BUCKETS) + 1)
         self.round_seconds = 0.0
         self.moved: dict[int, float] = {}
         self.curves: dict[str, Curve] = {}
-        self._reports: dict[int, Report] = {}
+        self.reports: dict[int, Report] = {}
         self._samples: deque[_Sample] = deque()
 
     def add(self, status: Status, now: float) -> None:
         """Take up what the scheduler knows `now`."""
-        if self.status is None:
+        if self.status is NO_STATUS:
             self.began = now
         self.status, self.now = status, now
-        before = self._reports
-        self._reports = {process.rank: process.report for process in self.workers if process.report is not None}
-        fresh = {rank: report for rank, report in self._reports.items() if report != before.get(rank)}
+        before = self.reports
+        self.reports = {process.rank: process.report for process in self.workers if process.report is not None}
+        fresh = {rank: report for rank, report in self.reports.items() if report != before.get(rank)}
         for rank, report in fresh.items():
             if rank not in before or report.round != before[rank].round:
                 self.moved[rank] = now
         self._log(fresh)
-        self._count_rounds(max((report.round for report in self._reports.values()), default=0))
+        self._count_rounds(max((report.round for report in self.reports.values()), default=0))
 
     def _log(self, fresh: Mapping[int, Report]) -> None:
         logged: dict[str, list[float]] = {}
@@ -126,7 +129,7 @@ class History:
             self.round_times[bisect_left(BUCKETS, seconds / rounds)] += rounds
             self.round_seconds += seconds
         self.round = round
-        self._samples.append(_Sample(self.now, round, self._reports))
+        self._samples.append(_Sample(self.now, round, self.reports))
         while len(self._samples) > ROUNDS + 1 and self.now - self._samples[1].now >= WINDOW:
             self._samples.popleft()
         if self.pace:
@@ -135,14 +138,12 @@ class History:
     @property
     def workers(self) -> list[ProcessStatus]:
         """All that have ever been in the job, in no order."""
-        processes = self.status.processes if self.status else []
-        return [process for process in processes if process.role is Role.WORKER]
+        return [process for process in self.status.processes if process.role is Role.WORKER]
 
     @property
     def together(self) -> bool:
         """Whether the workers make common rounds."""
-        processes = self.status.processes if self.status else []
-        return not any(process.report and process.report.staleness for process in processes)
+        return not any(process.report and process.report.staleness for process in self.status.processes)
 
     @property
     def pace(self) -> float:
@@ -155,7 +156,7 @@ class History:
     @property
     def contributors(self) -> int:
         """How many workers have pushed one of the latest rounds: reports come a second apart."""
-        began = [self.moved[rank] for rank, report in self._reports.items() if report.round]
+        began = [self.moved[rank] for rank, report in self.reports.items() if report.round]
         return sum(self.now - moved <= self._patience for moved in began)
 
     @property
@@ -176,7 +177,7 @@ class History:
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
         """Return what a worker sent and received of late."""
         first = self._samples[0].reports.get(rank) if self._samples else None
-        last = self._reports.get(rank)
+        last = self.reports.get(rank)
         if first is None or last is None or last.seconds <= first.seconds:
             return 0.0, 0.0
         seconds = last.seconds - first.seconds

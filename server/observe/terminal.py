@@ -15,7 +15,7 @@ from kvstore.config import Config
 from kvstore.errors import KVStoreError
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.server.launch.output import counted
-from kvstore.server.observe.history import History, Point
+from kvstore.server.observe.history import NO_STATUS, History, Point
 from kvstore.server.observe.progress import progress
 from kvstore.server.observe.view import View, view_of
 from kvstore.server.status.ask import ask_status
@@ -65,7 +65,7 @@ def watch(config: Config, timeout: float, to: Console | None = None) -> int:
             try:
                 status = ask_status(scheduler_endpoint(config), timeout, config=config)
             except KVStoreError:
-                if history.status is None:
+                if history.status is NO_STATUS:
                     raise
                 to.print("The job has ended, or its scheduler does not answer any more.")
                 break

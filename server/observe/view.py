@@ -64,15 +64,15 @@ def view_of(history: History) -> View:
         )
         for worker in sorted(history.workers, key=lambda worker: worker.rank)
     ]  # fmt: skip
-    reports = [worker.report for worker in history.workers if worker.report]
+    reports = history.reports.values()
     codecs: Counter[str] = Counter()
     for report in reports:
         codecs.update(report.sent)
     return View(
-        job=status.job if status else "", seconds=history.now - history.began, round=history.round, pace=history.pace,
+        job=status.job, seconds=history.now - history.began, round=history.round, pace=history.pace,
         lost=1 - sum(share.computing for share in shares.values()) / len(shares) if shares else None,
-        expected=status.num_workers if status else 0, workers=workers, remarks=history.remarks(),
-        servers=sum(process.role is Role.SERVER for process in status.processes) if status else 0,
+        expected=status.num_workers, workers=workers, remarks=history.remarks(),
+        servers=sum(process.role is Role.SERVER for process in status.processes),
         pushed=Traffic(sum(report.sent_bytes for report in reports), sum(report.raw_bytes for report in reports)),
         pulled=Traffic(
             sum(report.pulled_bytes for report in reports), sum(report.raw_pulled_bytes for report in reports)
@@ -80,5 +80,5 @@ def view_of(history: History) -> View:
         codecs=[codec for codec, _ in codecs.most_common()],
         groups=next((report.groups for report in reports if report.groups), []),
         curves={name: curve.points for name, curve in history.curves.items()},
-        gossip=status.gossip if status else None,
+        gossip=status.gossip,
     )  # fmt: skip
