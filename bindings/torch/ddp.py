@@ -14,14 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import check_dense, refused
-from kvstore.bindings.torch.store import (
-    BindingKeys,
-    Compression,
-    Store,
-    open_store,
-    propagating,
-    refuse_asynchronous_store,
-)
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, open_store, propagating
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
 from kvstore.compression.registry import make_codec
@@ -34,6 +27,11 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 Hook: TypeAlias = Callable[[Any, Any], Any]
 """(state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
+
+_REFUSED = -1
+"""The size that a rank announces in place of its message's when it refuses its gradient."""
+_PUSHES = msgspec.msgpack.Decoder(list[tuple[str, int, list[EncodedChunk]]])
+"""Reads the message of one rank: for each gradient its name, its round and its chunks."""
 
 
 def comm_hook(kvstore: Store, compression_params: Compression | None = None) -> Hook:
@@ -53,14 +51,11 @@ def comm_hook(kvstore: Store, compression_params: Compression | None = None) -> 
         ConfigError: an asynchronous store. Else as `KVStore.set_gradient_compression`. What goes wrong later is raised
             by `backward`, as a RuntimeError with the store's text.
     """
-    store = open_store(kvstore)
-    refuse_asynchronous_store(store)
+    store = open_store(kvstore, for_sums=True)
     keys = BindingKeys(store, propagating(compression_params))
-    names = BucketNames()
     in_store: set[str] = set()
 
-    def hook(state: Any, bucket: Any) -> Any:
-        gradients = names.gradients(bucket)
+    def average(gradients: dict[str, Tensor], bucket: Any) -> Any:
         new = {name: torch.zeros_like(gradient) for name, gradient in gradients.items() if name not in in_store}
         keys.broadcast(new)
         in_store.update(new)
@@ -68,32 +63,23 @@ def comm_hook(kvstore: Store, compression_params: Compression | None = None) -> 
         handle = keys.exchange_async(gradients, priority=bucket.index())
         return _future(handle, bucket.buffer(), 1 if store.average else store.num_workers)
 
-    return as_hook(hook)
+    return _hook_for(average)
 
 
-class BucketNames:
-    """Names of DDP's parameters, which its hooks do not tell: by first appearance, which is alike on all ranks."""
+def _hook_for(average: Callable[[dict[str, Tensor], Any], Any]) -> Hook:
+    """Return a hook that calls `average(gradients, bucket)`; the gradients share the memory of the bucket's buffer.
 
-    def __init__(self) -> None:
-        self._names: Any = WeakTensorKeyDictionary()
+    DDP does not tell hooks the names of parameters. So they are numbered as they first appear, which is alike on all
+    ranks. The hook raises NotSupportedError for a sparse gradient, which DDP gives a bucket of its own.
+    """
+    names: Any = WeakTensorKeyDictionary()
 
-    def gradients(self, bucket: Any) -> dict[str, Tensor]:
-        """Names and gradients of a bucket; the gradients share the memory of its buffer.
-
-        Raises:
-            NotSupportedError: a sparse gradient, which DDP gives a bucket of its own.
-        """
+    def hook(state: Any, bucket: Any) -> Any:
         check_dense(bucket.buffer(), f"the parameter of shape {tuple(bucket.parameters()[0].shape)}")
-        for parameter in bucket.parameters():
-            if parameter not in self._names:
-                self._names[parameter] = f"ddp.{len(self._names)}"
-        pairs = zip(bucket.parameters(), bucket.gradients(), strict=True)
-        return {self._names[parameter]: gradient for parameter, gradient in pairs}
+        keys = [names.setdefault(parameter, f"ddp.{len(names)}") for parameter in bucket.parameters()]
+        return average(dict(zip(keys, bucket.gradients(), strict=True)), bucket)
 
-
-def as_hook(hook: Hook) -> Hook:
-    """DDP compares annotations with its own types, and fails where they are text, as in this package."""
-    hook.__annotations__ = {}
+    hook.__annotations__ = {}  # DDP compares annotations with its own types, and fails where they are text
     return hook
 
 
@@ -108,13 +94,6 @@ def _future(handle: Handle, buffer: Tensor, divisor: int) -> Any:
     result = ended.then(finish)
     handle.add_done_callback(lambda _: ended.set_result(None))
     return result
-
-
-_REFUSED = -1
-
-
-_PUSHES = msgspec.msgpack.Decoder(list[tuple[str, int, list[EncodedChunk]]])
-"""Of one rank: names, rounds and chunks."""
 
 
 def codec_hook(compression_params: Compression = AUTO, process_group: Any = None) -> Hook:
@@ -136,10 +115,10 @@ def codec_hook(compression_params: Compression = AUTO, process_group: Any = None
         NonFiniteError: (from `backward`, on all ranks) with 'on_nonfinite': 'refuse', NaN or infinity in a gradient of
             one rank. DDP can make no further step then.
     """
-    names, codecs = BucketNames(), make_codecs(compression_params, process_group)
+    codecs = make_codecs(compression_params, process_group)
 
-    def hook(state: Any, bucket: Any) -> Any:
-        gradients, buffer = names.gradients(bucket), bucket.buffer()
+    def average(gradients: dict[str, Tensor], bucket: Any) -> Any:
+        buffer = bucket.buffer()
         work, take_up = exchange(codecs, gradients, process_group)
 
         def decode(_: object) -> Tensor:
@@ -148,7 +127,7 @@ def codec_hook(compression_params: Compression = AUTO, process_group: Any = None
 
         return work.get_future().then(decode)
 
-    return as_hook(hook)
+    return _hook_for(average)
 
 
 def average_shards(model: nn.Module, process_group: Any, compression_params: Compression = AUTO) -> None:

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from kvstore.bindings.torch.exchange import GradientExchange
 from kvstore.bindings.torch.parameters import Parameters, named_tensors, refused
-from kvstore.bindings.torch.states import KeptStates, Tensors
+from kvstore.bindings.torch.states import KeptStates
 from kvstore.bindings.torch.store import (
     BindingKeys,
     Compression,
@@ -19,7 +19,6 @@ from kvstore.bindings.torch.store import (
     broadcast_tensors,
     open_store,
     propagating,
-    refuse_asynchronous_store,
     skips_step,
     suited_to,
 )
@@ -79,8 +78,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             raise refused("backward_passes_per_step", backward_passes_per_step, "an integer >= 1")
         named = named_tensors(optimizer.param_groups if named_parameters is None else named_parameters)
         parameters = Parameters(_trained(optimizer, named))
-        store = open_store(kvstore)
-        refuse_asynchronous_store(store)
+        store = open_store(kvstore, for_sums=True)
         self._optimizer = optimizer
         self._scaler = scaler
         self._synchronizes = True
@@ -91,7 +89,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         exchanged = {id(tensor) for tensor in parameters.tensors.values()}
         broadcast_tensors(store, {name: tensor for name, tensor in named if id(tensor) not in exchanged})
         self._kept_states = KeptStates(self._keys, parameters, replicated=True)
-        self._kept_states.add(Tensors(lambda: parameters.tensors), optimizer, *([] if scaler is None else [scaler]))
+        self._kept_states.add(optimizer, *([] if scaler is None else [scaler]))
         self._exchange = GradientExchange(parameters, self._keys, backward_passes_per_step, scaler)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()

@@ -48,6 +48,8 @@ class KeptStates:
         self._warned = False
         self._copies: dict[int, NDArray] = {}
         """If `replicated` the last ones, whose memory is used again; else those that `round_ended` has made."""
+        if replicated:  # no server holds the weights then
+            self.add(Tensors(lambda: parameters.tensors))
 
     def add(self, *holders: Any) -> None:
         """Keep their state, and in a resumed job load it. Of the module that is trained only the buffers are kept.

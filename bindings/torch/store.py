@@ -18,6 +18,7 @@ from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_class, parse_params
+from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.machines.handle import Handle
 from kvstore.store import BaseStore, KVStore
@@ -152,8 +153,6 @@ class BindingKeys:
         if self.store.num_workers == 1:
             handle.resolve(None)
         else:
-            from kvstore.dist.store import DistStore
-
             assert isinstance(self.store, DistStore), "no other store sums over workers"
             handle.fail(self.store.leave_out([self.prefix + name for name in names], reason))
         return handle
@@ -181,12 +180,15 @@ def skips_step(error: Exception) -> bool:
     return isinstance(error, KVStoreError) and error.round is not None
 
 
-def open_store(kvstore: Store) -> KVStore:
-    """The given store, or the one of that name; a dist store that this process has joined already is used again.
+def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
+    """Return the store itself, or the one of that name. A dist store that this process has joined is used again.
+
+    `for_sums` says that the caller's optimizer runs on the worker, and so needs the sum of all workers' gradients.
 
     Raises:
         ParameterError: `kvstore` is neither a store nor a name. Else as `kvstore.create`.
         NotSupportedError: a gossip store, which has no sums of gradients.
+        ConfigError: sums are needed, but the store is asynchronous.
     """
     if isinstance(kvstore, MXNetStore):
         kvstore = kvstore.store
@@ -197,6 +199,11 @@ def open_store(kvstore: Store) -> KVStore:
         raise NotSupportedError(
             "a 'dist_gossip' store mixes models, not gradients: wrap nothing, take model = net.state_dict(), and call "
             "kvstore.pushpull(model, out=model) after each optimizer.step()"
+        )
+    if for_sums and name.endswith("_async"):
+        raise ConfigError(
+            f"a {name!r} store applies each push at once, on its servers: use a Trainer with the name of a "
+            f"store's optimizer, such as 'sgd', or a 'dist_sync' store"
         )
     if isinstance(kvstore, KVStore):
         return kvstore
@@ -229,18 +236,6 @@ def propagating(params: Compression | None) -> Compression | None:
     if params is None or codec_class(parse_params(params).type).accumulates:
         return params
     return {"on_nonfinite": "propagate", **params}
-
-
-def refuse_asynchronous_store(store: KVStore) -> None:
-    """Refuse an optimizer on the worker where pushes are not gathered into rounds.
-
-    Raises ConfigError: it is an asynchronous store.
-    """
-    if store.type.endswith("_async"):
-        raise ConfigError(
-            f"a {store.type!r} store applies each push at once, on its servers: use a Trainer with the name of a "
-            f"store's optimizer, such as 'sgd', or a 'dist_sync' store"
-        )
 
 
 def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = "broadcast/") -> None:

@@ -11,16 +11,8 @@ from msgspec import Meta
 import torch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Parameters, Source, refused
-from kvstore.bindings.torch.states import KeptStates, Tensors, load_states, save_states
-from kvstore.bindings.torch.store import (
-    BindingKeys,
-    Compression,
-    Store,
-    broadcast_tensors,
-    open_store,
-    refuse_asynchronous_store,
-    suited_to,
-)
+from kvstore.bindings.torch.states import KeptStates, load_states, save_states
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store, suited_to
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec
@@ -79,9 +71,7 @@ class Trainer:
         if update_on_kvstore not in (None, isinstance(self._optimizer, str)):
             allowed = "True with the name of a store's optimizer, False with one of torch.optim"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
-        store = open_store(kvstore)
-        if not isinstance(self._optimizer, str):
-            refuse_asynchronous_store(store)
+        store = open_store(kvstore, for_sums=self.optimizer is not None)
         self._keys = BindingKeys(store, suited_to(self._optimizer, compression_params))
         self._divisor = float(store.num_workers)
         self._begun = False
@@ -95,7 +85,7 @@ class Trainer:
         broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
         if self.optimizer is not None:
-            self._kept_states.add(Tensors(lambda: self._parameters.tensors), self.optimizer)
+            self._kept_states.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
             self._kept_states.add(params)
 
