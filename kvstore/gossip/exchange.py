@@ -30,7 +30,7 @@ class PairExchange:
         repeats: of the offer.
         timed_since: when it was sent, if the peer's values were here before. The peer answers at once then, so the
             time until its answer tells the speed.
-        received: the peer's values, once they are here. promised: the peer has ours, and will average.
+        received: the peer's values, once they are here. answered: the peer has promised to average, or refused.
         heard: something came from the peer. reason: why the exchange failed; '' if it has not.
     """
 
@@ -40,7 +40,7 @@ class PairExchange:
     repeats: Repeats
     timed_since: float | None = None
     received: NDArray | None = None
-    promised: bool = False
+    answered: bool = False
     heard: bool = False
     reason: str = ""
 
@@ -49,7 +49,7 @@ class PairExchange:
         """None as long as it is under way."""
         if self.reason:
             return Outcome.FAILED
-        return Outcome.DONE if self.promised and self.received is not None else None
+        return Outcome.DONE if self.answered and self.received is not None else None
 
     def receive(self, message: Exchange, frames: Sequence[Frame]) -> Exchanged:
         """Take the peer's values and return the answer. Values of any other worker are refused."""
@@ -71,7 +71,7 @@ class PairExchange:
             return  # late, from an earlier exchange
         if message.failure is not None:
             self.fail(f"worker {self.peer.rank} refused: {message.failure.text}")
-        self.promised = self.heard = True
+        self.answered = self.heard = True
 
     def fail(self, reason: str) -> None:
         """End the exchange without averaging, unless it has ended already."""

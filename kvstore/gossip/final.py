@@ -113,7 +113,8 @@ class FinalModel:
         tree, sums = self._tree, message.models is not None
         if tree is None or message.attempt != self._attempt:
             return []
-        if message.rank not in tree.missing if sums else tree.has_model:
+        awaited = message.rank in tree.missing if sums else not tree.has_model
+        if not awaited:
             return []  # late, or sent twice
         expected = self._model.entries_of(tree.sums if sums else self._model.values)
         if {entry.key: entry for entry in message.entries} != {entry.key: entry for entry in expected}:
@@ -166,8 +167,7 @@ class FinalModel:
         if tree is None or fetch.attempt != self._attempt or (tree.missing if fetch.sums else not tree.has_model):
             return None
         values, models = (tree.sums, tree.models) if fetch.sums else (self._values, None)
-        about = {"attempt": self._attempt, "round": tree.gather.round, "models": models}
-        return self._model.answer(values, **about)
+        return self._model.answer(values, attempt=self._attempt, round=tree.gather.round, models=models)
 
     def _go_on(self, tree: _Tree, now: float) -> list[Action]:
         """All sums of the children are here: wait for the parent, or make the final model if this is the root."""

@@ -51,10 +51,8 @@ class LocalModel:
 
     def answer(self, values: Values, **fields: Any) -> tuple[Model, list[Frame]]:
         """Return the message that hands `values` to another worker, and its frames."""
-        content = b"".join(map(as_bytes_view, values.values()))
-        return Model(rank=self.rank, entries=self.entries_of(values), **fields), frames_of(
-            from_bytes(content, np.dtype(np.uint8))
-        )
+        content = np.frombuffer(b"".join(map(as_bytes_view, values.values())), np.uint8)
+        return Model(rank=self.rank, entries=self.entries_of(values), **fields), frames_of(content)
 
 
 @dataclass

@@ -129,7 +129,7 @@ class Rounds:
         if exchange is None:
             return []
         exchange.receive_answer(message)
-        if exchange.promised and exchange.timed_since is not None:
+        if exchange.answered and exchange.timed_since is not None:
             self.probes.note(exchange.peer.rank, exchange.sent.nbytes, now - exchange.timed_since)
             exchange.timed_since = None
         return self._complete_exchange()
@@ -189,7 +189,7 @@ class Rounds:
         return self.receive_exchange(*early) if early else []
 
     def _offer(self, exchange: PairExchange) -> list[Action]:
-        return [] if exchange.promised else self._peers.send(exchange.peer, exchange.offer, frames_of(exchange.sent))
+        return [] if exchange.answered else self._peers.send(exchange.peer, exchange.offer, frames_of(exchange.sent))
 
     def _end_exchange(self, reason: str) -> list[Action]:
         if self.exchange is not None:

@@ -66,7 +66,8 @@ class Sources:
     def answer(self, fetch: Fetch) -> tuple[Model, Sequence[Frame]] | None:
         """Return what another worker asks for; None as long as it is not here."""
         model = self._model
-        if model.schema is None if not fetch.keys else not model.values.keys() >= set(fetch.keys):
+        available = model.values.keys() >= set(fetch.keys) if fetch.keys else model.schema is not None
+        if not available:
             return None
         values = {key: model.values[key] for key in fetch.keys or model.values}
         return model.answer(values, sequence=fetch.sequence, round=model.round)

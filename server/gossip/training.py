@@ -80,10 +80,8 @@ class Training:
         """Note that a worker has its model; return the workers that have another model than the job, and must go."""
         worker.schema = schema
         self.pairings.join(worker.rank, self.round)
-        if (
-            worker.told is not None and worker.rank not in self.waiting
-        ):  # entered again: first it tells how its last round went
-            worker.phase = Phase.SUSPECT
+        if worker.told is not None and worker.rank not in self.waiting:
+            worker.phase = Phase.SUSPECT  # it has entered again, and first has to report how its last round went
         if self.schema:
             return [worker] if schema != self.schema else []
         ready = self._workers.among()
