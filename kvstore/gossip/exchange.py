@@ -27,7 +27,7 @@ class PairExchange:
     Attributes:
         offer, sent: what this worker sends. The peer selects the same elements, since they follow from the schema and
             the round.
-        repeats: of the offer.
+        repeats: when to send the offer again.
         timed_since: when it was sent, if the peer's values were here before. The peer answers at once then, so the
             time until its answer tells the speed.
         received: the peer's values, once they are here. answered: the peer has promised to average, or refused.
@@ -46,7 +46,7 @@ class PairExchange:
 
     @property
     def outcome(self) -> Outcome | None:
-        """None as long as it is under way."""
+        """How the exchange ended; None as long as it is under way."""
         if self.reason:
             return Outcome.FAILED
         return Outcome.DONE if self.answered and self.received is not None else None

@@ -1,8 +1,13 @@
-"""A worker's part in making the final model. `server/gossip/gather.py` is the coordinator's part, and has the rule.
+"""A worker's part in making the final model. `server/gossip/gather.py` is the coordinator's part; read it first.
 
-Each worker gets a place in a tree (`Gather`), up which sums of the models are fetched, and down which the root's mean
-is, or a final model that some worker has already. Each keeps its own model until `Agreed` says that all who wait have
-the same one. So any of them can hand it on, also when the coordinator is lost.
+The coordinator gives the worker a place in a tree (`Gather`). The worker fetches the sums of its children, adds its own
+model, and has the total ready for its parent. Then it fetches the final model from the parent, and has that ready for
+its children. The root makes the final model by dividing its sum. If no mean is wanted, or the root has a final model
+already, only the way down is used. Nothing is sent unasked, so the receiver makes up for any lost message by asking
+again.
+
+The worker stores the final model beside its own until `Agreed` says that all waiting workers have the same one. So an
+attempt that fails halfway destroys nothing, even if the coordinator is lost.
 """
 
 from __future__ import annotations
@@ -32,7 +37,7 @@ class _Tree:
     repeats: Repeats
     models: int = 0
     sums: dict[Key, NDArray] = field(default_factory=dict)
-    """Of `models` models: this worker's, and those below the children that have answered; float64."""
+    """The float64 sums of `models` models: this worker's, and those of the subtrees that have answered."""
     missing: set[int] = field(default_factory=set)
     """The ranks of the children whose sums are not in `sums` yet."""
     has_model: bool = False
@@ -56,7 +61,7 @@ class FinalModel:
         """When to tell the coordinator again, which has not answered yet."""
         self._attempt = 0
         self._tree: _Tree | None = None
-        """None once this worker has trained on."""
+        """The latest attempt; None before the first, and once this worker has trained on."""
         self._result: Result | None = None
         self._values: dict[Key, NDArray] = {}  # of the result
 
@@ -91,6 +96,7 @@ class FinalModel:
     # --- messages -------------------------------------------------------------------------------------------------
 
     def receive_gather(self, message: Gather, now: float) -> list[Action]:
+        """Take this worker's place in a new attempt, and fetch what it needs there."""
         schema, values = self._model.schema, self._model.values
         if message.attempt <= self._attempt or schema is None:
             return []

@@ -20,10 +20,10 @@ _TABLE = 8
 
 
 def masks(seed: int, round: int, sizes: Sequence[int], c: int, dense_below: int = 0) -> list[NDArray[np.int64]]:
-    """Positions to exchange in `round` of flat arrays with these `sizes`, ascending; sorted alike on both workers.
+    """Return, for flat arrays of these `sizes`, the ascending positions that are exchanged in `round`.
 
     Args:
-        seed: the job's.
+        seed: the job's seed.
         c: one element in c is selected, on average.
         dense_below: arrays with fewer elements are selected whole.
     """
@@ -39,7 +39,7 @@ def round_seed(seed: int, round: int) -> int:
 
 
 def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np.int64]:
-    """Positions below `size` that `round` selects of the array number `tensor`; `key`: see `round_seed`, c > 1."""
+    """Return the positions below `size` that `round` selects in array number `tensor`. `key` is from `round_seed`."""
     words = np.random.Philox(counter=[0, 0, 0, round], key=[key, tensor])
     table = _skips(c)
     found, position = [], -1

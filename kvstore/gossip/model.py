@@ -36,7 +36,7 @@ Change: TypeAlias = Mapping[Key, tuple[NDArray, NDArray]]
 class LocalModel:
     """This worker's model as other workers may get it. The parts of its machine share this object.
 
-    `rank`: this worker's. `schema` is None until the list of keys is complete. `round` is the last round that is over.
+    `schema` is None until the list of keys is complete. `round` is the last round that is over.
     """
 
     rank: int = 0
@@ -46,7 +46,7 @@ class LocalModel:
     round: int = 0
 
     def entries_of(self, values: Values) -> list[ModelEntry]:
-        """Describe values with the shapes of this model, in a type of their own."""
+        """Describe flat values by the shapes of this model and by their own types."""
         return [ModelEntry(key, self.entries[key].shape, value.dtype.name) for key, value in values.items()]
 
     def answer(self, values: Values, **fields: Any) -> tuple[Model, list[Frame]]:
@@ -61,7 +61,7 @@ class Call:
 
     Attributes:
         values: what `init` gives, or a copy of the trained model, which the exchange writes into.
-        entries: of `init`.
+        entries: the shapes and types of the arrays that `init` gives.
         changes: what was written into `values`.
     """
 
@@ -74,12 +74,12 @@ class Call:
 
 
 class Schema:
-    """The closed list of a model's arrays: those of a floating type, by key, are what workers exchange.
+    """The complete list of a model's arrays. Workers exchange those of a floating type.
 
     Attributes:
-        keys: of the exchanged arrays, integers before text, each sorted.
-        sizes: their elements.
-        hash: of keys, shapes and types of all arrays, and of the settings that both sides of an exchange must share.
+        keys: the keys of the exchanged arrays, sorted, integers before text.
+        sizes: the number of elements of each of them.
+        hash: covers keys, shapes and types of all arrays, and the settings that both sides of an exchange must share.
     """
 
     def __init__(self, entries: Mapping[Key, ModelEntry], settings: GossipSettings) -> None:

@@ -12,7 +12,7 @@ from kvstore.network.messages import Message
 from kvstore.terms import Frame
 
 MOST_CONNECTIONS = 128
-"""Open connections: a process may open some 1000 files, and a new connection costs a few round trips."""
+"""This many connections stay open. A process may open some 1000 files, and a new connection costs a few round trips."""
 
 
 class Peers:
@@ -48,7 +48,7 @@ class Repeats:
 
 
 LARGEST_PROBE = 256 * 1024
-"""Bytes that are sent to measure a speed, at most; else as many as exchanges have, so that latency counts as there."""
+"""A probe is as large as an exchange, so that latency counts alike in both, but it has at most this many bytes."""
 
 
 class _Probe(NamedTuple):
@@ -59,9 +59,9 @@ class _Probe(NamedTuple):
 
 
 class Probes:
-    """Speeds to other workers, told by exchanges and by messages of their own, until the next RoundEnd reports them.
+    """Collects the speeds to other workers, from exchanges and from probes, until the next `RoundEnd` reports them.
 
-    `bytes`: what was sent to measure them.
+    `bytes` counts what the probes have sent.
     """
 
     def __init__(self, peers: Peers) -> None:

@@ -2,6 +2,13 @@
 
 A round begins for this worker when it has both the coordinator's `Round` and the user's trained model, in either order.
 If the peer is faster, its values arrive before that. They are stored, and answered when the exchange begins.
+
+The worker sends its selected values (`Exchange`), and repeats them until the peer answers; `exchange.py` says when
+both sides average. The exchange fails if the peer refuses or is lost, or if the round's time is over. Either way the
+user's call returns, and the coordinator gets a report (`RoundEnd`).
+
+Three things outlive a round, because messages may be lost: the report, for which the coordinator may ask again; the
+exchange, whose peer may ask again; and the change to the model, which is undone if the peer did not average.
 """
 
 from __future__ import annotations
@@ -39,11 +46,11 @@ class Rounds:
         self.probes = Probes(peers)
         self._config, self._model, self._peers = config, model, peers
         self._round = Round(round=0, timeout=0.0)
-        """The latest that the coordinator began."""
+        """The latest round that the coordinator began."""
         self._ends = -math.inf
         """When its exchange has to be over."""
         self._report: RoundEnd | None = RoundEnd(rank=0, round=0, outcome=Outcome.IDLE)
-        """How it went, once it is over here."""
+        """The report on that round; None until it is over here."""
         self._call: Call | None = None
         self._last: PairExchange | None = None
         """The exchange before, whose peer may ask again."""
@@ -154,12 +161,13 @@ class Rounds:
             return self._end_exchange(f"worker {exchange.peer.rank} did not answer in time")
         if not exchange.repeats.due(now):
             return []
-        # If its user is busy, its process answers this still: then it can be reached.
+        # A peer answers `Load` even while its user is busy, which tells a slow peer from an unreachable one.
         return self._peers.send(exchange.peer, Load(sequence=0, rank=self._model.rank)) + self._offer(exchange)
 
     # --- one exchange ---------------------------------------------------------------------------------------------
 
     def _start(self, now: float) -> list[Action]:
+        """Begin the exchange if both the coordinator's round and the user's model are here."""
         message, call, schema = self._round, self._call, self._model.schema
         if call is None or schema is None or self._report is not None or self.exchange is not None:
             return []

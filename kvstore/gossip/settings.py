@@ -13,14 +13,18 @@ from kvstore.parameters import convert_parameters
 
 
 class GossipSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Alike on all workers; rank 0's are authoritative.
+    """The settings of a gossip job. All workers must have the same ones as rank 0.
 
-    c: one element in c is exchanged per round, on average. b_thres: MB/s that a link must exceed to be preferred.
-    t_thres: rounds after which a meeting no longer counts as recent. rounds: 0 for no end. local_steps: calls of
-    `pushpull` that make a round. variant: of rounds that reconnect workers which have not met for long, see
-    `server/gossip/matching.py`. final: what `final_model` gives: the mean of all models, any worker's, or that with the
-    smallest loss told. dense_below: arrays with fewer elements are exchanged whole. value_dtype: how exchanged values
-    travel; they are averaged in float32.
+    Attributes:
+        c: one element in c is exchanged per round, on average.
+        b_thres: the MB/s that a link must exceed to be preferred.
+        t_thres: the rounds after which a meeting no longer counts as recent.
+        rounds: how many rounds the job has; 0 for no end.
+        local_steps: how many calls of `pushpull` make a round.
+        variant: how workers are reconnected that have not met for long; see `server/gossip/matching.py`.
+        final: what `final_model` returns: the mean of all models, any worker's, or the one with the smallest loss.
+        dense_below: arrays with fewer elements are exchanged whole.
+        value_dtype: the type in which exchanged values travel; they are averaged in float32.
     """
 
     c: Annotated[int, msgspec.Meta(ge=1, le=100_000)] = 100

@@ -1,7 +1,7 @@
 """`GossipStore`: workers train models of their own and mix them in pairs (SAPS-PSGD); no server holds the model.
 
     kv = kvstore.create('dist_gossip', c=100)
-    params = kv.init(params)                    # rank 0's values; a peer's model of now for who joins later
+    params = kv.init(params)                    # rank 0's values; a late worker gets a peer's current model
     while kv.round < 1000:
         params = step(params)                   # local training
         kv.pushpull(params, out=params)         # one round: one part in c is averaged with one peer's
@@ -314,7 +314,7 @@ class GossipStore(BaseStore):
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[None]:
-        """One call at a time; the process is checked first, since a fork may have copied a lock that is held."""
+        """Allow one call at a time. The process is checked first, since a fork may have copied a lock that is held."""
         self._check_open()
         with self._lock:
             self._check_open()

@@ -99,7 +99,7 @@ class GossipWorker(MemberMachine):
         """The message that asks for a barrier, if that is what the user waits for."""
         self._barrier_again = math.inf
         self._ready_again = math.inf
-        """When to repeat these two, which had no answer yet."""
+        """When to repeat a `Barrier` and a `Ready` that have had no answer."""
 
     @property
     def rank(self) -> int:
@@ -238,13 +238,13 @@ class GossipWorker(MemberMachine):
         for event in self.member.take_events():
             if isinstance(event, Start):
                 actions += self._started(event, now)
-        if isinstance(message, Roster):  # all of them, each time: what was said when they were lost may be lost too
+        if isinstance(message, Roster):  # react to all lost workers each time: our first reaction may be lost too
             lost = [rank for role, rank in self.member.gone if role is Role.WORKER]
             actions += self.rounds.lost(lost) + self.sources.lost(lost)
         return actions
 
     def _started(self, start: Start, now: float) -> list[Action]:
-        """The coordinator let this worker in, or again, or names another source of the model."""
+        """Take a `Start`, by which the coordinator lets this worker in, or names another source of the model."""
         self.num_workers = start.num_workers
         self.model.rank = start.rank
         self.settings = msgspec.json.decode(start.settings, type=GossipSettings)

@@ -1,8 +1,39 @@
-"""The coordinator of a gossip job: the scheduler's machine, and with it who exchanges with whom in each round. Pure.
+"""The coordinator of a gossip job: a pure machine that decides who exchanges with whom in each round.
 
-It follows Algorithm 1 of SAPS-PSGD (arXiv:2002.09692); `kvstore/network/gossip_messages.py` is the protocol. Who is in
-the job is decided by `Membership`, with a policy of its own: the job outlasts its workers, and a lost one may come
-back. This module adds what follows for the training when a worker comes or goes.
+Theory of operation
+
+A gossip job has no servers. Each worker trains a model of its own, and in each round averages a small part of it with
+one other worker (SAPS-PSGD, Algorithm 1; arXiv:2002.09692). The coordinator chooses these pairs, and never sees a
+model. `kvstore/gossip/worker.py` tells the workers' side, and `kvstore/network/gossip_messages.py` lists the messages.
+
+The coordinator is also the job's scheduler. Its base class `Membership` decides who is in the job, here by the policy
+that the job outlasts its workers and that a lost worker may come back. A worker that is in has one of four phases.
+
+A worker begins by *preparing*: it gets its first model, from rank 0 or from a worker that has one by now. When its list
+of keys is complete, it sends `Ready` with a hash of names, shapes and dtypes. A worker with another model than the job
+is refused, because it could not exchange anything with the others. The first round waits until all workers are ready.
+Workers that join later wait for nobody, and nobody waits for them.
+
+A worker that is *training* takes part in every round. The coordinator pairs these workers, tells each of them its peer
+(`Round`), and waits for their answers (`RoundEnd`). A round ends when all have answered, or at a deadline that follows
+from the time that the last rounds took. A worker that has not answered by then is *suspect*. The next rounds begin
+without it, until it answers. So a slow worker delays the others once, not in every round.
+
+A worker that wants the final model, or trains no more, sends `Finish` and is *done*. `gather` tells what happens
+then. A worker that trains on after the final model sends `Ready` again.
+
+    preparing --Ready--> training --no answer to a Round--> suspect --RoundEnd--> training
+        |                   |                                  |
+        +-------------------+--------------Finish--------------+--> done --Ready--> training
+
+    any of these --Register--> preparing: the worker had lost the coordinator, or was taken for lost
+
+The coordinator has no timers for lost messages. Each worker sends signs of life, and in answer to them the coordinator
+repeats whatever this worker has not confirmed. If the coordinator itself dies, the workers keep their models. The next
+one reads the ranks and the round from a small file (`journal.py`), and the workers register again.
+
+`Coordinator` turns the coming and going of workers into phases. `Training` runs the rounds, for which `Pairings`
+chooses pairs by the speeds that workers have measured. `Gathering` arranges the final model.
 """
 
 from __future__ import annotations
@@ -28,7 +59,7 @@ from kvstore.terms import Frame, Role
 
 
 class Coordinator(Membership):
-    """The scheduler of one gossip job. `training`: its rounds, which mean nothing before the start."""
+    """The scheduler of one gossip job. `training` runs its rounds, and is replaced when the job starts."""
 
     policy = Policy(outlasts=True, returns=True)
     process_type = Worker
@@ -38,7 +69,7 @@ class Coordinator(Membership):
         self.workers = Workers()
         self.training = Training(self.config, "{}", self.workers)
         self._missed: dict[int, JoinError] = {}
-        """By rank, workers that ended before the job was complete."""
+        """For each rank that ended before the job was complete, the error that all others get."""
 
     @property
     def final(self) -> Result | None:
@@ -86,7 +117,7 @@ class Coordinator(Membership):
     # --- coming ----------------------------------------------------------------------------------------------------
 
     def refusal_of(self, register: Register) -> KVStoreError | None:
-        """See `Membership`; the settings of all workers have to be the same."""
+        """Return why a process may not join, if there is a reason. All workers need the same settings."""
         if self._missed:
             return next(iter(self._missed.values()))
         who = f"{register.role} ({place(register)})"
@@ -123,7 +154,7 @@ class Coordinator(Membership):
         return [failed(node, error) for node in waiting]
 
     def let_in(self, process: Process, register: Register, now: float) -> list[Action]:
-        """See `Membership`. A worker that comes back tells the last round that it took part in."""
+        """Let a worker in. A worker that comes back tells the last round that it took part in."""
         worker = self._keep(process)
         if register.job:
             worker.round = max(worker.round, register.round)
@@ -134,7 +165,7 @@ class Coordinator(Membership):
         return super().let_in(process, register, now)
 
     def tell_start(self, process: Process, now: float, lost: int | None = None) -> list[Action]:
-        """See `Membership`. The worker learns whom to get the model from; `lost`: a source that did not hand it over.
+        """Tell a worker its rank, and from whom it gets the model. `lost` is a source that did not hand it over.
 
         If nobody has the model, the worker is out, and those who wait for its model are told.
         """
@@ -151,7 +182,7 @@ class Coordinator(Membership):
         return [Send(process.node, start)]
 
     def waited_for(self) -> tuple[str, list[Process]]:
-        """See `Membership`; the first round waits for all models too."""
+        """Say for whom the job waits, and return the processes to tell. The first round waits for all models."""
         if not self.started:
             return super().waited_for()
         slow = [worker.rank for worker in self.workers.among() if not worker.schema] if not self.training.round else []
@@ -161,7 +192,7 @@ class Coordinator(Membership):
     # --- in the job ------------------------------------------------------------------------------------------------
 
     def beat(self, process: Process, now: float) -> list[Action]:
-        """See `Membership`; what the worker was told, or its answer, may have been lost."""
+        """Answer a sign of life, and repeat what the worker has not confirmed."""
         if process.state is not State.ACTIVE:
             return super().beat(process, now)
         worker = self.workers[process.rank]
@@ -170,12 +201,13 @@ class Coordinator(Membership):
         return [*super().beat(process, now), *self.training.repeat(worker, now)]
 
     def call(self, process: Process, message: Barrier | Agree, now: float) -> list[Action]:
-        """See `Membership`; nobody waits for a worker that has yet to catch up, nor does it wait for others."""
+        """Take part in a barrier or an agreement. A worker that is still catching up neither waits nor is awaited."""
         if self.training.round and self.workers[process.rank].phase is Phase.PREPARING:
             return [Send(process.node, Ack(sequences=[message.sequence]))]
         return self._expect() + super().call(process, message, now)
 
     def _expect(self) -> list[Action]:
+        """Tell the barriers which workers they wait for, and answer those that are complete now."""
         needed = (Phase.TRAINING, Phase.SUSPECT, Phase.DONE) if self.training.round else tuple(Phase)
         return self.answers(self._collective.expect({worker.rank for worker in self.workers.among(*needed)}))
 
@@ -218,7 +250,7 @@ class Coordinator(Membership):
     # --- going -----------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
-        """See `Membership`. If a worker ends before the job is complete, the job never will be."""
+        """Note that a process has ended. If a worker ends before the job is complete, the job never will be."""
         if self.started or message.role is not Role.WORKER:
             return super().exited(sender, message, now)
         text = f"worker {message.rank} ended with exit code {message.code} before all workers had joined"
@@ -227,7 +259,7 @@ class Coordinator(Membership):
         return self._send_away(error)
 
     def farewell(self, removed: Sequence[Process]) -> list[Action]:
-        """See `Membership`. Only those who may wait for them are told; others learn it at their next beat."""
+        """Tell of removed workers at once where somebody may wait for them. The others learn it at their next beat."""
         workers = [self.workers[process.rank] for process in removed]
         for worker in workers:
             self.training.leave(worker)
@@ -238,7 +270,7 @@ class Coordinator(Membership):
     # --- inspection ------------------------------------------------------------------------------------------------
 
     def status(self, sequence: int, now: float) -> Status:
-        """See `Membership`; workers that are in the job are shown with their phase."""
+        """Return the job's status, in which the state of an active worker is its phase."""
         status = super().status(sequence, now)
         if not self.started:
             return status

@@ -1,8 +1,16 @@
-"""How the final model comes about: who waits for it, who has one, who hands what to whom. Pure.
+"""The coordinator's part in making the final model; `kvstore/gossip/final.py` is the workers' part. It is pure.
 
-All workers that wait must get the same one, whatever is lost on the way. So a final model that some worker has is
-handed on to all whose own models are of the same round or older, and models are summed only if there is none. Users get
-it once all workers that wait have it. If a worker is lost meanwhile, or comes late, another attempt follows.
+All workers must get the same final model, bit for bit, whichever process or message is lost on the way.
+
+A worker whose user calls `final_model` sends `Finish`. The coordinator waits until no worker trains any more, or until
+half of a caller's time is over. Then it begins an *attempt*: it gives each waiting worker a place in a binary tree
+(`Gather`). The models are summed on the way up, and their mean is handed down. A worker that has received the mean
+sends `Finish` again, now with a hash of it (`Result`). When all waiting workers report the same result, the coordinator
+sends `Agreed`, and only then do their users see the model.
+
+If a worker of the tree is lost, or another one calls late, a new attempt follows. A second sum would differ from the
+first, which some user may have seen already. So once any worker has a final model, that worker becomes the root, and
+hands it down unchanged. Models are summed anew only for workers that have trained on since.
 """
 
 from __future__ import annotations
@@ -23,13 +31,16 @@ Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
 
 @dataclass
 class Gathering:
-    """See the module's text.
+    """Decides when an attempt begins, and when the users get its result.
 
     Attributes:
-        choice: see `GossipSettings.final`.
-        calls, results: by rank, who waits for the final model, and who has which; `final`: the last one that users got.
-        tree: by rank, what workers of the attempt under way were told, empty if there is none; `reached`: who knows it.
-        deadline: when those who wait go on without those who train.
+        choice: how the final model is made; see `GossipSettings.final`.
+        calls: the last `Finish` of each rank that waits for the final model.
+        results: the final model that each rank has.
+        final: the last final model that users got.
+        tree: what each rank was told of the attempt under way; empty if there is none.
+        reached: the ranks that have confirmed their place in the tree.
+        deadline: when the waiting workers go on without those that still train.
     """
 
     choice: str
@@ -45,7 +56,7 @@ class Gathering:
     def tell(self, message: Finish, now: float) -> list[Answer]:
         """Note that a worker wants the final model, or has one."""
         rank = message.rank
-        self.attempt = max(self.attempt, message.attempt)  # an earlier coordinator's
+        self.attempt = max(self.attempt, message.attempt)  # an earlier coordinator may have begun it
         self.results.pop(rank, None)
         if message.result is not None:
             self.results[rank] = message.result
@@ -72,7 +83,7 @@ class Gathering:
             self.tree = {}
 
     def settle(self, training: bool, now: float) -> list[Answer]:
-        """Do what is due. `training`: some workers may still call, or tell of a final model."""
+        """Begin an attempt or end the users' calls, if it is time. With `training`, more workers may still call."""
         if all(self._has_come(rank) for rank in self.tree):
             self.tree = {}
         if not self.calls or self.tree:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from kvstore.gossip.mask import round_seed
 
 _BLOCK = 64
-"""Vertices that are matched at once at most, about."""
+"""At most about this many vertices are matched at once."""
 
 
 class Purpose(IntEnum):
@@ -59,16 +59,16 @@ def spanning_forest(weights: NDArray[np.float64]) -> list[tuple[int, int]]:
 
 
 def blocks(vertices: NDArray[np.intp]) -> list[NDArray[np.intp]]:
-    """Cut an order of vertices into stretches that are matched each by itself: the time grows with the cube.
+    """Cut a list of vertices into blocks that are matched separately, because a matching takes cubic time.
 
-    They are about as long, and only the last one may be odd, in which one vertex stays alone.
+    The blocks have about the same length. Only the last may have an odd one, so at most one vertex is left over.
     """
     length = 2 * (len(vertices) // (2 * (len(vertices) // _BLOCK + 1)) + 1)
     return np.split(vertices, range(length, len(vertices), length))
 
 
 def heaviest_matching(weights: NDArray[np.int64]) -> NDArray[np.intp]:
-    """Of the matchings with as many edges as there can be, one with the greatest sum of weights: (n, n) to (edges, 2).
+    """Return the heaviest among the matchings with the most edges, as an array of shape (edges, 2).
 
     Which one depends on the order of the vertices, so shuffle them.
 

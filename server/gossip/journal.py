@@ -33,7 +33,7 @@ class Known(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """State of a coordinator. `ranks`: given so far. `final`: the last final model that was given to users."""
+    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last final model of users."""
 
     job: str
     settings: str
@@ -66,7 +66,7 @@ def read_journal(path: Path, job: str = "") -> Journal | None:
 class JournalFile:
     """Keeps a file up to date with what `note` returns (None: nothing to write yet).
 
-    `final`: the journal's `final` of now. A new one is written at once, since users have got it.
+    `final` returns the latest final model. A new one is written at once, because users have seen it.
     """
 
     def __init__(self, path: Path, note: Callable[[], Journal | None], final: Callable[[], Result | None]) -> None:
@@ -75,7 +75,7 @@ class JournalFile:
         self._written: Result | None = None
 
     def update(self) -> None:
-        """Write if it is time. What goes wrong is logged: the job goes on without."""
+        """Write the file if it is time. A failure is only logged, since the job can go on without a journal."""
         now, final = time.monotonic(), self._final()
         if now < self._next and final == self._written:
             return

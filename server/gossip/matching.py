@@ -19,8 +19,7 @@ from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, part
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 
 THRESHOLD_EVERY = 10
-"""Rounds after which the speed that a link must exceed is chosen anew; also after probes, and when somebody came or
-went."""
+"""The threshold of fast links is chosen anew after this many rounds, after probes, and when workers come or go."""
 
 _UNKNOWN = float(np.finfo(np.float64).tiny)
 """An unknown link may be used, but any that is known comes first."""
@@ -95,6 +94,7 @@ class Matcher:
         return Pairing(tuple(pairs), idle, reconnect, bool(labels.max(initial=0) > 0))
 
     def _recent(self, ranks: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return the graph of the workers that have met within the last `t_thres` rounds."""
         index = {rank: i for i, rank in enumerate(ranks.tolist())}
         met = [(index[a], index[b]) for a, b in self._met if a in index and b in index]
         graph = np.zeros((len(ranks), len(ranks)), bool)
@@ -116,8 +116,11 @@ class Matcher:
     def _weights(
         self, ranks: NDArray[np.int64], usable: NDArray[np.bool_], preferred: NDArray[np.int64]
     ) -> NDArray[np.int64]:
-        """What each pair is worth, so that, in this order, nobody idles twice running if another one can, links are
-        preferred ones, and the worker idles that has not for longest."""
+        """Return what each pair is worth to the matching.
+
+        The weights rank three aims. Above all, no worker idles twice in a row if another one can. Next, pairs use
+        preferred links. Last, the idle worker is the one that has not idled for the longest time.
+        """
         count, idled = len(ranks), np.array([self._idled[rank] for rank in ranks.tolist()])
         needs = np.where(idled == self._last, count**4, 1)
         needs[idled.argmin()] = 0
@@ -125,7 +128,10 @@ class Matcher:
 
 
 class Pairings:
-    """Speeds and meetings of those that take part, `ranks`. `threshold`: bytes per second, see `choose_threshold`."""
+    """Plans the rounds of the workers in `ranks`: it feeds their measured speeds to a `Matcher`.
+
+    Links are preferred if they are faster than `threshold`, in bytes per second.
+    """
 
     def __init__(self, settings: GossipSettings) -> None:
         self._b_thres = settings.b_thres

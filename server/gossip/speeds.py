@@ -1,4 +1,4 @@
-"""How fast workers reach each other, from what they tell; and who should measure whom next. Rounds are the time.
+"""The speeds that workers have measured between each other, and which link is measured next. Time counts in rounds.
 
 A link is unknown, or unreachable for some rounds after a failure, or has a speed: the median of the last samples, whose
 changes are smoothed. Of both directions the slower one counts.
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, shuffled, spanning_forest
 
 HIGHEST = 1e12
-"""Bytes per second; claims beyond are cut."""
+"""A reported speed counts as at most this many bytes per second."""
 
 STALE_AFTER, RETRY_AFTER, PROBE_EVERY = 1000, 5, 50
 """Rounds until a speed is forgotten, until an unreachable worker is tried again, and between probes of old links."""
@@ -26,14 +26,14 @@ MEASURE_ALL = 128
 
 _SAMPLES, _SMOOTHING, _MOST_DOUBLINGS = 5, 0.3, 6
 _LINK = np.dtype([("samples", "f8", _SAMPLES), ("speed", "f8"), ("until", "i8"), ("failures", "i8")])
-"""Samples, the newest first, 0 where there are none yet; until which round all this holds, 0: never known."""
+"""One direction of a link. The newest sample comes first. It is valid up to round `until`, which is 0 if unmeasured."""
 
 
 class SpeedBook:
     """Speeds between workers, in bytes per second."""
 
     def __init__(self, seed: int) -> None:
-        """`seed`: the job's; it decides who measures whom."""
+        """The job's `seed` decides which worker measures which."""
         self._seed = seed
         self._links = np.zeros((0, 0), _LINK)
         self._places: dict[int, int] = {}  # of a rank in the matrix of links; those of lost workers are used again
@@ -53,9 +53,9 @@ class SpeedBook:
         self._probing.pop(rank, None)
 
     def report(self, reporter: int, other: int, speed: float, round: int) -> None:
-        """Bytes per second that reached `other` from `reporter`; 0: it could not be reached.
+        """Note how many bytes per second reached `other` from `reporter`; 0 means that it could not be reached.
 
-        Of workers that are not there, nothing is kept.
+        Reports about workers that have left are ignored.
         """
         if reporter == other or not {reporter, other} <= self._places.keys():
             return
@@ -81,10 +81,11 @@ class SpeedBook:
         return np.fmin(speeds, speeds.T)
 
     def probes(self, members: Sequence[int], round: int) -> dict[int, int]:
-        """Who should measure the speed to whom in this round, both ends of a pair; in most rounds nobody.
+        """Return which worker measures the speed to which in this round. In most rounds none does.
 
-        New workers measure their links one after the other, without sharing them; later, everybody has a look at an
-        unknown link now and then. Who was asked is asked again only after its `report`, or some rounds.
+        Both ends of a link measure it. A new worker measures one link at a time, so that its probes do not compete.
+        Later, each worker tries an unknown link now and then. A worker gets no new task until it has reported, or
+        `PROBE_EVERY` rounds have passed.
         """
         ranks = [members[place] for place in shuffled(self._seed, round, Purpose.PROBES, len(members))]
         wanted = np.isnan(self.matrix(ranks, round))

@@ -1,4 +1,10 @@
-"""The rounds of a gossip job, from the first to the final model: whom the coordinator tells what, and when. Pure."""
+"""The coordinator's part in the rounds of a gossip job. It is pure.
+
+One round is under way at a time. It begins when `advance` sends each training worker a `Round` with its peer, and ends
+when all have answered with `RoundEnd`, or at its deadline. The reports of each pair are compared then. If only one side
+has averaged, its next `Round` or `Gather` tells it to undo that, so the mean of all models stays as it was. A worker
+that reports too late is told the same, because its peer has undone its half already.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ SPEEDS_SHOWN = 128
 PATIENCE = 3.0
 """A round may take this many times as long as the median of the last ones."""
 REMEMBERED = 11
-"""Rounds whose median counts; until there are `ENOUGH`, the deadline of all operations holds."""
+"""The median is taken over this many rounds. Until `ENOUGH` have passed, a round may take `KVSTORE_TIMEOUT`."""
 ENOUGH = 3
 
 
@@ -35,11 +41,11 @@ class Training:
     """Pairs active workers round by round.
 
     Attributes:
-        settings, settings_text: those of the job, and as they came from rank 0.
+        settings, settings_text: the job's settings, parsed and as the JSON that rank 0 sent.
         schema: hash of the job's model, that of the lowest rank; '' until it is known.
         round: number of the last round begun; `under_way`: it has not ended.
-        waiting: ranks of those who have yet to tell how it went.
-        plan, distance: of the last round; see `GossipStatus`.
+        waiting: the ranks that have not reported on this round yet.
+        plan, distance: the pairs of the last round, and how far apart their models were; see `GossipStatus`.
         gathering: how the final model comes about.
     """
 
@@ -109,6 +115,7 @@ class Training:
         return self._answer(self.gathering.tell(message, now))
 
     def end_round(self, worker: Worker, message: RoundEnd, now: float) -> None:
+        """Take a worker's report on the last round that it was told of."""
         told = worker.told
         if told is None or message.round != told.round:
             if message.round > self.round:
@@ -172,7 +179,7 @@ class Training:
         for pair in self.plan.pairs:
             told = [outcomes.get(rank) for rank in pair]
             self._failed += Outcome.FAILED in told and Outcome.IDLE not in told
-            if told.count(Outcome.DONE) == 1:  # it takes that back, as its peer does that tells so later
+            if told.count(Outcome.DONE) == 1:  # if the peer reports DONE late, `end_round` has it undone too
                 self._asymmetric += 1
                 self._workers[pair[told.index(Outcome.DONE)]].undo = True
 

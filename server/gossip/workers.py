@@ -1,27 +1,4 @@
-"""How the workers of a gossip job train together: the theory of operation, and what is known of each.
-
-Whether a worker is in the job is a question of membership, which `kvstore.server.scheduler.process` answers. What
-follows is about workers that are in; `kvstore.gossip.worker` tells their side.
-
-A worker begins by *preparing*: it gets its first model, from rank 0 or from a worker that has one by now. When its list
-of keys is complete, it sends `Ready` with a hash of names, shapes and dtypes. A worker with another model than the job
-is refused, because it could not exchange anything with the others. The first round waits until all workers are ready.
-Workers that join later wait for nobody, and nobody waits for them.
-
-A worker that is *training* takes part in every round. The coordinator pairs these workers, tells each of them its peer
-(`Round`), and waits for their answers (`RoundEnd`). A round ends when all have answered, or at a deadline that follows
-from the time that the last rounds took. A worker that has not answered by then is *suspect*. The next rounds begin
-without it, until it answers. So a slow worker delays the others once, not in every round.
-
-A worker that wants the final model, or trains no more, sends `Finish` and is *done*. `gather` tells what happens
-then. A worker that trains on after the final model sends `Ready` again.
-
-    preparing --Ready--> training --no answer to a Round--> suspect --RoundEnd--> training
-        |                   |                                  |
-        +-------------------+--------------Finish--------------+--> done --Ready--> training
-
-    any of these --Register--> preparing: the worker had lost the coordinator, or was taken for lost
-"""
+"""What the coordinator knows of each worker of a gossip job. `coordinator.py` explains the phases."""
 
 from __future__ import annotations
 
@@ -35,7 +12,7 @@ from kvstore.terms import Role
 
 
 class Phase(StrEnum):
-    """What a worker of the job is doing; see the module's text. The values appear in `ProcessStatus`."""
+    """What a worker of the job is doing; see the text of `coordinator.py`. The values appear in `ProcessStatus`."""
 
     PREPARING = "preparing"
     TRAINING = "training"
@@ -52,7 +29,7 @@ class Worker(Process):
         told, told_at: the Round that it has to answer, None once it has; `round`: the number of the last one.
         undo: what its last exchange changed must be taken back.
         served: how many workers got their model from it.
-        loss: the last one that it told.
+        loss: the last loss that it reported.
     """
 
     phase: Phase = Phase.PREPARING
@@ -66,7 +43,7 @@ class Worker(Process):
 
     @property
     def has_model(self) -> bool:
-        """Whether this worker has a model. One that comes back has, also before it has told which."""
+        """Whether this worker has a model. A worker that comes back has one even before it has sent its schema."""
         return bool(self.schema or self.round)
 
     @property
@@ -78,12 +55,12 @@ class Workers(dict[int, Worker]):
     """All workers that are or were in the job, by rank."""
 
     def among(self, *phases: Phase) -> list[Worker]:
-        """Workers that are in the job and in one of these phases, or in any if none is given; by rank."""
+        """Return the workers that are in the job, sorted by rank; if phases are given, only those in one of them."""
         workers = [self[rank] for rank in sorted(self)]
         return [worker for worker in workers if worker.state is State.ACTIVE and (not phases or worker.phase in phases)]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
-        """From whom a worker gets its model; None if it has one, as rank 0 at the start and those that come back.
+        """Return from whom a worker gets its model; None for rank 0 at the start, and for a worker that has one.
 
         The source is the least asked of the workers that have a model. Before any worker has one, it is the next live
         one on the way up to rank 0 in a binary tree, which waits for a source of its own. `lost`: the rank of a source
