@@ -39,7 +39,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 numbers = itertools.count(1)
-"""Every handle is a number of its own, never used again: a freed one is found out."""
+"""The numbers of handles. None is used twice, so the use of a freed handle is noticed."""
 _stores: dict[int, KVStore] = {}
 _failure = threading.local()
 

@@ -30,17 +30,17 @@ Opened: TypeAlias = Any
 """What a codec read from a payload, in a form of its own."""
 
 CHUNK_ELEMENTS = 262_144
-"""Elements of a chunk of a large key."""
+"""The number of elements in a chunk of a large key."""
 SHARES = 4
-"""Chunks into which a smaller key is divided, so that several servers share its transfer."""
+"""A smaller key is divided into up to this many chunks, so that several servers share its transfer."""
 BLOCK = 4096
-"""Elements that codecs rotate or scale together, at most."""
+"""Codecs rotate or scale at most this many elements together."""
 LEAST_CHUNK = 12 * BLOCK
-"""Elements that are worth a chunk of their own, which takes 0.1 to 0.2 ms of computing whatever it holds."""
+"""Fewer elements are not worth a chunk of their own, which takes 0.1 to 0.2 ms of computing whatever it holds."""
 
 
 def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
-    """Elements of every chunk of a key but the last: whole blocks of codecs, and at most `most`.
+    """Return the length of every chunk of a key but the last. It is a multiple of `BLOCK`, and at most `most`.
 
     It depends on the key alone, so that results are equal for any number of servers. Large keys have as few chunks as
     possible: a model with them has many, which fill all servers.
@@ -58,7 +58,7 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     momentum: momentum correction at the worker: u = momentum * u + gradient is sent in place of the gradient; the
         optimizer on the servers must then have no momentum of its own. 0: none.
     warmup_rounds: the first `warmup_rounds` rounds of each key travel raw.
-    seed: of the random numbers, for codecs that draw some.
+    seed: the seed of codecs that draw random numbers.
     pull: how servers send values back: `none` (full precision), `auto` (eden with 2 bits), a codec's name, or a
         mapping with that codec's parameters (also as JSON text), parsed into them. See `registry.parse_pull`.
     """
@@ -90,11 +90,11 @@ def parameter_error(name: str, given: object, allowed: str) -> ParameterError:
 
 
 class Context(msgspec.Struct, frozen=True, eq=False):
-    """Which chunk is being encoded or decoded.
+    """Says which chunk is being encoded or decoded.
 
-    Elements `offset .. offset + n` of the flattened key; `dtype` is the key's; `round` is the number of this
-    push of the key by this worker, the first being 1. Only encoders may count on `rank`, `seed`, the key's `shape`, and
-    `earlier`: the pushes before a `load`, which `round` does not count.
+    The chunk holds the elements `offset .. offset + n` of the flattened key, whose type is `dtype`. `round` numbers
+    this worker's pushes of the key from 1, and `earlier` counts those before a `load`, which `round` leaves out. Only
+    encoders may rely on `rank`, `seed`, `shape` and `earlier`.
     """
 
     key: Key
@@ -244,11 +244,11 @@ class FusedFeedback(Codec):
 
 
 class Scaled(Codec):
-    """A codec with something in the gradient's own unit, which may let too little or too much of it through."""
+    """A codec with a threshold, clip or range that has to suit the gradient's scale; `sent_share` warns if not."""
 
     usual_shares: tuple[float, float] = (0.0, 1.0)
     """The least and the largest share of the elements that is sent where the codec suits the gradient."""
 
     @abstractmethod
     def advice(self, threshold: float) -> str:
-        """What is wrong then and what to set instead; `threshold` is what would suit 2bit."""
+        """Say what to set if the share sent is unusual. `threshold` is the one that would suit 2bit."""

@@ -1,4 +1,4 @@
-"""Arrays in another dtype or place, without what NumPy would warn of, and their norm."""
+"""Converts arrays to another type or device without NumPy's warnings, and computes their norm."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore.compression.codec import Array
 
 
 def as_float32(x: Array) -> Array:
-    """x as float32, itself where it is; what is too large becomes infinity."""
+    """Return x as float32, without a copy if it is that already. Values that are too large become infinity."""
     if x.dtype == np.float32:
         return x
     with np.errstate(over="ignore"):
@@ -26,7 +26,7 @@ def largest(dtype: np.dtype[Any]) -> float:
 
 
 def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
-    """x in a dtype that may be narrower: a finite value stays finite."""
+    """Convert x to a type that may be narrower, so that finite values stay finite."""
     if dtype.itemsize < x.dtype.itemsize:
         most = largest(dtype)
         x = np.where(np.isfinite(x), x.clip(-most, most), x)
@@ -34,12 +34,12 @@ def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
 
 
 def on_host(value: Any) -> Array:
-    """An array, or a number as one, in host memory."""
+    """Return an array or a number as an array in host memory."""
     return value.get() if hasattr(value, "get") else np.asarray(value)
 
 
 def moved_to(like: Array, array: Array) -> Array:
-    """An array where `like` lies: on the host, or on a CUDA device."""
+    """Return the array in the memory in which `like` lies: that of the host, or of a CUDA device."""
     if isinstance(like, np.ndarray):
         return on_host(array)
     with like.device:

@@ -59,7 +59,7 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
     payload: Payload
     raw_nbytes: int
     whole: bool = False
-    """It is all chunks of a key that has several."""
+    """Whether the payload covers a whole key that has several chunks."""
 
     @property
     def nbytes(self) -> int:
@@ -127,16 +127,16 @@ class KeyEncoder:
         self.n = n
         self.dtype = np.dtype(dtype)
         self.rank = rank
-        self.place = place  # in a list of arrays; each draws random numbers of its own
+        self.place = place  # among the devices that push this key; each draws random numbers of its own
         self.chunk_elements = chunk_length(n, chunk_elements)
         self.chunk_starts = range(0, max(n, 1), self.chunk_elements)  # an empty key has one empty chunk
         self.residual: Array | None = None
         self.momentum: Array | None = None
         self.bound = 0.0
-        """No element of residual or momentum is larger: tells without reading them that a sum cannot overflow."""
+        """No element of residual or momentum is larger. This rules out an overflow without reading them."""
         self.sent = SentShare()
         self.earlier = 0
-        """Pushes of before a `load`, which `round` does not count. May be negative."""
+        """The number of pushes before a `load`, which `round` does not count. It may be negative."""
         self._states: dict[int, Mapping[str, Any]] = {}
         self._states_of = ""  # the type of the codec that they belong to
 
@@ -212,7 +212,7 @@ class KeyEncoder:
         self._states.clear()
 
     def state(self) -> dict[str, Array]:
-        """What `save` keeps: names to host arrays; empty where nothing is unsent."""
+        """Return what `save` keeps, as host arrays by name. It is empty if nothing is unsent."""
         parts = {"residual": self.residual, "momentum": self.momentum}
         saved = {
             name: np.array(on_host(values)) for name, values in parts.items() if values is not None and values.any()
@@ -248,6 +248,7 @@ class KeyEncoder:
         return gradient.reshape(-1).astype(self.dtype, order="C", copy=False)
 
     def _clip(self, codec: Codec | None, flat: Array) -> float:
+        """Return the factor that limits the gradient's norm to what the codec asks for."""
         limit = math.inf if codec is None else codec.largest_norm
         size = 0.0 if limit == math.inf else norm(flat, self.chunk_elements)
         return limit / size if limit < size < math.inf else 1.0
@@ -273,11 +274,11 @@ class KeyEncoder:
             return total if self.residual is None else total + self._on_device_of(flat, self.residual)[part]
 
     def _on_device_of(self, flat: Array, array: Array | None) -> Array:
-        """What is kept for the whole key, zeros at first, where the gradient lies."""
+        """Return the residual or the momentum on the gradient's device; zeros if there is none yet."""
         return np.zeros_like(flat, np.float32) if array is None else moved_to(flat, array)
 
     def _commit(self, prepared: Prepared) -> None:
-        """Nothing is left to refuse this push: the codec is in use from now on."""
+        """Make residual, momentum and the codec's state ready for a push that can no longer be refused."""
         name = "" if prepared.codec is None else prepared.codec.params.type
         if name != self._states_of:
             self._states.clear()  # of the codec before; residual and momentum are kept
@@ -331,9 +332,9 @@ class KeyEncoder:
         return codec.params.type, Payload(on_host(payload.data), payload.meta)
 
     def _fits(self, prepared: Prepared, codec: Codec, n: int) -> bool:
-        """False if n elements must travel raw, as the codec may not make them smaller.
+        """Return False if n elements must travel raw, because the codec might not make them smaller.
 
-        Only asked where encoding cannot be taken back; else the size of the payload decides.
+        This matters only where encoding changes state and cannot be taken back. Elsewhere the payload's size decides.
         """
         final = codec.accumulates or (prepared.feedback and isinstance(codec, FusedFeedback))
         return not final or codec.max_bytes(n, self.dtype) < n * self.dtype.itemsize

@@ -30,9 +30,9 @@ RAW = NoneParams()
 AUTO: Mapping[str, object] = MappingProxyType({"type": "auto"})
 """Two bits per element both ways. Workers that run Adam need four: {'type': 'auto', 'bits': 4}."""
 _ANY_SIZE = 2**62
-_ELEMENTS = 16384  # of the arrays by which kernels are compiled: enough, varied and constant, for every way they go
+_ELEMENTS = 16384  # in the arrays of a warm-up: enough to reach every kernel
 SILENT = 3.0
-"""Seconds that kernels may be compiled before somebody is told why nothing happens."""
+"""After this many seconds of compiling kernels, the user is told why nothing happens."""
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class CompressionPolicy:
     def parse(
         cls, params: Mapping[str, object] | None, per_key: Mapping[str, Mapping[str, object]] | None = None
     ) -> CompressionPolicy:
-        """From what a user writes; errors are those of `registry.parse_params`, and name the pattern."""
+        """Read the setting as a user writes it. The errors are those of `registry.parse_params`."""
         default = None if params is None else parse_params(params)
         if per_key is not None and not isinstance(per_key, Mapping):
             raise parameter_error("per_key", per_key, "a mapping such as {'*.bias': {'type': 'none'}}")
@@ -95,9 +95,7 @@ class CompressionPolicy:
         return any(params.pull != "none" for params in self.all_params())
 
     def check_workers(self, workers: int, outlasts: bool = False) -> None:
-        """Refuse codecs for one worker where there are several, and those that need all of them where the job
-        `outlasts` the loss of some, by a ParameterError.
-        """
+        """Raise ParameterError if a codec does not suit this many workers, or a job that `outlasts` lost ones."""
         for params in self.all_params():
             if outlasts and codec_class(params.type).accumulates:
                 allowed = f"another codec with min_workers: {params.type} adds to what lost workers have sent"
@@ -112,7 +110,7 @@ class CompressionPolicy:
         return codec_class(params.type).unit == "key"
 
     def all_params(self) -> list[Params]:
-        """The default, if there is one, and those of the patterns."""
+        """Return the default parameters, if there are any, and those of all patterns."""
         return [*([] if self.default is None else [self.default]), *(params for _, params in self.per_key)]
 
     @staticmethod
@@ -145,7 +143,7 @@ def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
 
 @cache
 def _run_once(params: Params) -> None:
-    """Push keys, and sum and read them as servers and workers do: keys of every kind that is treated in its own way."""
+    """Encode, decode and sum arrays of every kind that takes a path of its own through the kernels."""
     if params.type == "none" or codec_class(params.type).unit == "key":
         return  # these are plain array arithmetic
     varied, equal, sparse = np.sin(np.arange(_ELEMENTS)), np.ones(_ELEMENTS), np.eye(1, _ELEMENTS)[0]
@@ -161,7 +159,7 @@ def _run_once(params: Params) -> None:
 
 
 def policy_to_json(policy: CompressionPolicy | None) -> str:
-    """The text that crosses the wire; equal for equal policies. None: everything travels raw."""
+    """Return the text that crosses the wire, which is equal for equal policies. None means no compression."""
     if policy is None:
         return "null"
     default = None if policy.default is None else params_to_strings(policy.default)

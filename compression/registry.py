@@ -1,4 +1,4 @@
-"""Names of codecs to the codecs themselves, and text parameters to typed ones.
+"""Finds codecs by their names, and turns parameters that are given as text into typed ones.
 
 Built-ins are named as 'module:Class' and imported on first use. A third party registers its codec with an
 entry point of the group `gradkv.codecs`: name = 'package.module:Class'.
@@ -107,7 +107,7 @@ def feedback_enabled(codec: Codec) -> bool:
 
 
 def parse_params(mapping: Mapping[str, object], *, top_level: bool = True) -> Params:
-    """Typed parameters from names to texts or values, such as {'type': '2bit', 'threshold': '0.5'}.
+    """Return typed parameters for a mapping of texts or values, such as {'type': '2bit', 'threshold': '0.5'}.
 
     Args:
         mapping: `type` names the codec, the rest are its parameters. {'type': 'auto'} means `eden` with 2 bits, for

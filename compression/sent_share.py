@@ -1,4 +1,4 @@
-"""How much of a gradient gets through its codec, and a warning where that is almost nothing, or all that could.
+"""Counts how much of a gradient gets through its codec, and warns if that is almost nothing, or almost everything.
 
 A threshold, a clip or a range that does not suit the scale of the gradient breaks nothing: training merely learns
 little, or late. So every eighth push of a key is looked at.
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 EVERY = 8
-"""Pushes of which one is looked at."""
+"""One in this many pushes is looked at."""
 SAMPLE = 256
-"""Elements from which the size of a gradient and of its residual are estimated."""
+"""The norms of a gradient and of its residual are estimated from this many elements."""
 PATIENCE = 3
-"""Looks in a row that must find the same before it is said."""
+"""A warning comes after this many looks in a row have found an unusual share."""
 
 
 class SentShare:
@@ -52,7 +52,7 @@ class SentShare:
         self.sent += ctx.n * codec.share_sent(payload, ctx)
 
     def count_raw(self, elements: int, round: int) -> None:
-        """These were sent as they are."""
+        """Count elements that were sent uncompressed."""
         if round % EVERY == 1:
             self.elements += elements
             self.sent += elements
@@ -68,18 +68,18 @@ class SentShare:
 
     @property
     def share(self) -> float:
-        """Since the start; 0 before the first push."""
+        """The share that was sent since the start; 0 before the first push."""
         return self.sent / max(self.elements, 1)
 
     @property
     def latest(self) -> float:
-        """Of the last push that was looked at."""
+        """The share that was sent in the last push that was looked at."""
         _, elements, sent = self._before
         return (self.sent - sent) / max(self.elements - elements, 1)
 
 
 def share_of(keys: Iterable[SentShare]) -> float:
-    """Of several keys together."""
+    """Return the share that was sent of several keys together."""
     counted = [(key.sent, key.elements) for key in keys]
     return sum(sent for sent, _ in counted) / max(sum(elements for _, elements in counted), 1)
 

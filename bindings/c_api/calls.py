@@ -188,7 +188,7 @@ def connect(library: Any, functions: Any) -> None:
 
     def create(type: Any, out: Any) -> int:
         code = int(CALLS["MXKVStoreCreate"](type, out))
-        if code == 0:  # now, since exit calls the latest first: what the store needs has to be there still
+        if code == 0:  # not earlier: exit handlers run in reverse, and the store needs libraries it has just loaded
             functions.free_stores_at_exit()
         return code
 

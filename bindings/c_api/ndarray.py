@@ -29,7 +29,7 @@ _arrays: dict[int, tuple[NDArray, Any]] = {}
 
 
 def address(pointer: Any, name: str) -> Any:
-    """Return a pointer that is not NULL. Raises ParameterError: it is; `name` says which argument."""
+    """Return the pointer; raise ParameterError with the argument's `name` if it is NULL."""
     if pointer == ffi.NULL:
         raise ParameterError(f"{name} is NULL", parameter=name, given="NULL")
     return pointer
@@ -41,7 +41,7 @@ def number(handle: Any) -> int:
 
 
 def array_of(handle: Any) -> NDArray:
-    """Return the array of a handle. Raises ParameterError: there is none."""
+    """Return the array of a handle; raise ParameterError if there is none."""
     return _entry(handle)[0]
 
 

@@ -159,8 +159,8 @@ def average_shards(model: nn.Module, process_group: Any, compression_params: Com
     codecs = make_codecs(compression_params, process_group)
 
     def average(name: str, shards: Tensor) -> None:
-        """`shards`: of the gradients of one module's parameters, one after the other, shape (n,)."""
-        # Where a parameter had no gradient there are fewer elements, for which other ones are unsent.
+        """Average the shards of one module's gradients, which lie one after the other in a flat tensor."""
+        # A parameter without a gradient makes the tensor shorter, which then needs a residual of its own.
         work, take_up = exchange(codecs, {f"{name}/{shards.numel()}": shards}, process_group)
         work.wait()
         take_up()
@@ -252,7 +252,7 @@ class GroupCodecs:
         return message
 
     def mean(self, messages: Sequence[Any], gradients: Mapping[str, Tensor]) -> dict[str, Any]:
-        """Names -> float32 arrays (n,): the mean over ranks, added in rank order.
+        """Return the mean over all ranks of each gradient as a flat float32 array. Ranks are added in order.
 
         Raises:
             PayloadError: a message, or the bytes of a codec in it, cannot be read.

@@ -1,4 +1,4 @@
-"""Gradients on their way through the store while backward still runs: from the first that is ready to all sums."""
+"""Sends gradients through the store while backward still runs, and replaces them by their means."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _HOOKS: Any = WeakTensorKeyDictionary()
 """The hook of each parameter: a new exchange takes parameters over, else both would send them."""
 
 FUSED = 65_536
-"""Elements that small gradients are gathered up to before they are sent, because each call of the store takes time."""
+"""Small gradients wait until they have this many elements together, because each call of the store takes time."""
 
 
 class GradientExchange:
@@ -34,7 +34,7 @@ class GradientExchange:
     Autograd calls `_accumulated` in one thread per device. Whoever holds `_lock` owns all that changes here; a hook
     lets go of it before its gradients are encoded, so other devices' threads go on meanwhile.
 
-    Ctrl-C ends only waits here, and leaves all as it is: `finish` may be called again, and waits for the same means.
+    Ctrl-C interrupts only waiting, and changes no state: `finish` may be called again, and waits for the same means.
     """
 
     def __init__(self, parameters: Parameters, keys: BindingKeys, passes: int = 1, scaler: Any = None) -> None:
@@ -199,7 +199,7 @@ class GradientExchange:
         if not gradients:
             return
         priority = max(self._priority[name] for name in gradients)
-        with held():  # so either all of them leave, and this knows it, or Ctrl-C ends the wait for room before
+        with held():  # Ctrl-C may end the wait for room, but must not come between sending and noting it
             try:
                 handle = self._keys.exchange_async(gradients, priority=priority)
                 handle.interrupted = None

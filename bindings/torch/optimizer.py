@@ -27,7 +27,7 @@ from kvstore.store import KVStore
 from torch import Tensor
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
-"""Of each wrapped optimizer: who wraps it again takes the place of the first."""
+"""The hooks on each wrapped optimizer. Wrapping it a second time replaces them."""
 
 
 class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
@@ -56,7 +56,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         scaler: Any = None,
     ) -> None:
         """Args:
-            optimizer: of torch.optim; it goes on to hold state and parameter groups.
+            optimizer: an optimizer of torch.optim; it goes on to hold state and parameter groups.
             named_parameters: names for the keys, `net.named_parameters()`; None: parameter.0, parameter.1, ...
                 Those that the optimizer does not train start with rank 0's values too.
             kvstore: a synchronous store, or the name of one.
@@ -172,7 +172,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """The optimizer's. Every rank loads the same, or calls `broadcast_optimizer_state` after rank 0 alone did."""
+        """Load the optimizer's state. Every rank loads the same, or all call `broadcast_optimizer_state` afterwards."""
         self._optimizer.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:

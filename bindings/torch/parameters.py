@@ -14,10 +14,10 @@ Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 
 
 class Parameters:
-    """Names and tensors. Shared (tied) ones count once, by their first name.
+    """A model's tensors by name. Shared (tied) tensors count once, under their first name.
 
-    `tensors`: those to train. `fixed`: those that need no gradient, and a module's buffers.
-    A parameter whose `grad` is None counts as one whose gradient is zero, on this rank and in this step.
+    `tensors` holds those that are trained; `fixed` holds those that need no gradient, and a module's buffers. A
+    parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step.
     """
 
     def __init__(self, source: Source) -> None:
@@ -70,9 +70,9 @@ class Parameters:
                 )
 
     def release_frozen(self) -> None:
-        """Take away the sums of parameters that were frozen meanwhile: optimizers then leave these alone.
+        """Remove the gradients of parameters that have been frozen, so that optimizers leave them alone.
 
-        Not where a sum has something in it: a rank that did not freeze the parameter updates it, so all have to.
+        A sum that is not zero stays: some rank has not frozen the parameter and updates it, so all ranks have to.
         """
         for tensor in self.tensors.values():
             if not tensor.requires_grad and tensor.grad is not None and not tensor.grad.any():

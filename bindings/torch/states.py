@@ -1,4 +1,4 @@
-"""The state of models and optimizers: from rank 0 to all ranks, as Horovod has it, into files and snapshots.
+"""Broadcasts the state of models and optimizers as Horovod does, and keeps it in files and snapshots.
 
 A file is in the format of safetensors: tensors, and numbers as JSON; nothing in it is run.
 """
@@ -39,7 +39,7 @@ class KeptStates:
     """What snapshots keep for one binding: objects with `state_dict` and `load_state_dict`, known by their order."""
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
-        """`parameters`: the binding's. `replicated`: all ranks go on with the state of one; else each with its own."""
+        """With `replicated`, all ranks of a resumed job get the state of one of them; otherwise each gets its own."""
         self.holders: list[Any] = []
         self._store = keys.store
         self._prefix = keys.prefix
@@ -47,7 +47,7 @@ class KeptStates:
         self._replicated = replicated
         self._warned = False
         self._copies: dict[int, NDArray] = {}
-        """If `replicated` the last ones, whose memory is used again; else those that `round_ended` has made."""
+        """Packed states: the last ones if `replicated`, to use their memory again; else those of `round_ended`."""
         if replicated:  # no server holds the weights then
             self.add(Tensors(lambda: parameters.tensors))
 

@@ -41,7 +41,7 @@ ADAPTIVE = (
 
 @dataclass
 class _Sharing:
-    """Of one store: the compression of each binding by its prefix, and whether the store's optimizer updates keys."""
+    """What a store's bindings know of each other: their compression by prefix, and whether one uses its optimizer."""
 
     compression: dict[str, Compression | None] = field(default_factory=dict)
     updates: bool = False
@@ -166,7 +166,7 @@ class BindingKeys:
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
 
     def claim_optimizer(self) -> None:
-        """The store's optimizer works for this binding. Raises ConfigError: others on this store expect sums."""
+        """Reserve the store's optimizer for this binding. Raises ConfigError if other bindings expect sums."""
         if len(self._sharing.compression) > 1:
             raise ConfigError(
                 f"{len(self._sharing.compression)} bindings share this {self.store.type!r} store, whose optimizer "
@@ -229,9 +229,9 @@ def suited_to(optimizer: object, params: Compression | None) -> Compression | No
 
 
 def propagating(params: Compression | None) -> Compression | None:
-    """The same compression, but NaN and infinity reach all ranks, whose GradScaler then skips the step.
+    """Return the same compression, but let NaN and infinity reach all ranks, whose GradScaler then skips the step.
 
-    Not under codecs that accumulate, such as ef21: there they would stay in the servers' sums.
+    Codecs that accumulate, such as ef21, still refuse them, because they would stay in the servers' sums.
     """
     if params is None or codec_class(parse_params(params).type).accumulates:
         return params

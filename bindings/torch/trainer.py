@@ -54,9 +54,9 @@ class Trainer:
             params: a module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
             optimizer: a class of torch.optim or one made of it, which then runs here; or the name of one of the store's
                 ('sgd', 'adam', ...), which runs where the values are: on the servers of a dist store.
-            optimizer_params: of a class: its arguments; of a name: as `KVStore.set_optimizer`.
+            optimizer_params: the arguments of the class, or with a name those of `KVStore.set_optimizer`.
             kvstore: a store or the name of one. compression_params: as `KVStore.set_gradient_compression`.
-            update_on_kvstore: None: as the optimizer is; else a check of that.
+            update_on_kvstore: follows from `optimizer`; if it is given, it has to agree.
 
         Raises:
             ParameterError, UnknownNameError: name the parameter, what was given and what is allowed.
@@ -80,7 +80,7 @@ class Trainer:
             self._install(self._divisor)
         self._keys.broadcast(self._parameters.tensors)
         self._versions = self._parameters.versions()
-        """Where the store's optimizer updates: the weights as it left them."""
+        """The versions of the weights as the store's optimizer left them, by which the user's changes are noticed."""
         self._updates = store.joined_at
         broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
@@ -156,7 +156,7 @@ class Trainer:
 
     @property
     def learning_rate(self) -> float:
-        """That of the first parameter group, or of the store's optimizer: with a schedule, that of its last update.
+        """The rate of the first parameter group, or the rate of the last update of the store's optimizer.
 
         Servers of an asynchronous store count all workers' updates; here they count as equally fast.
         """
@@ -167,7 +167,7 @@ class Trainer:
         return float(self._optimizer.param_groups[0]["lr"])
 
     def set_learning_rate(self, learning_rate: float) -> None:
-        """Set it, of all parameter groups, from the next step on. Every rank calls it with the same.
+        """Set the rate of all parameter groups from the next step on. Every rank calls it with the same rate.
 
         Raises:
             ParameterError: it is negative or not finite.

@@ -48,7 +48,7 @@ class DriveParams(Params, frozen=True, tag="drive"):
 
 
 class EdenParams(DriveParams, frozen=True, tag="eden"):
-    """bits: of each element. The rest as with DRIVE."""
+    """bits: how many bits each element takes. The other parameters are those of DRIVE."""
 
     bits: Annotated[int, msgspec.Meta(ge=1, le=4)] = 2
 
@@ -81,7 +81,7 @@ class Eden(Codec):
         return Payload(data, {"stream": stream, "bits": self.bits, "block": self.block}), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Scales, codes, and what the kernel needs beside them; any codes decode."""
+        """Return scales, codes and the kernel's other arguments. All codes are valid, so they need no check."""
         stream = payload_integer(payload, "stream", 0, 2**64 - 1, ctx)
         bits = payload_integer(payload, "bits", 1, max(LEVELS), ctx)
         block = payload_integer(payload, "block", LEAST_WIDTH, _LARGEST_BLOCK, ctx)

@@ -50,7 +50,7 @@ _TINY = np.finfo(np.float32).smallest_subnormal
 
 
 class QsgdParams(Params, frozen=True, tag="qsgd"):
-    """levels: s, 7 if neither is given. bits: of the fixed coding, instead of levels: s = 2^(bits - 1) - 1.
+    """levels: the number s of levels, 7 by default. bits: another way to give it, as s = 2^(bits - 1) - 1.
 
     bucket_size: elements that share a norm. coding: see `Coding`.
     norm: what levels are fractions of: the bucket's Euclidean norm (theory), or its largest element (practice).
@@ -79,7 +79,7 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
 
 
 class LevelCodec(Codec):
-    """What reads the payloads of `qsgd`, and those of codecs that write the same."""
+    """The base of all codecs that write the payloads of `qsgd`; it reads them."""
 
     contraction = False
 
@@ -158,7 +158,7 @@ class Qsgd(LevelCodec):
 
 
 class TernGradParams(Params, frozen=True, tag="terngrad"):
-    """clip: of magnitudes, in units of the root mean square of the bucket; 0 does not clip, and is unbiased.
+    """clip: the largest magnitude, in units of the root mean square of the bucket; 0 does not clip, and is unbiased.
 
     bucket_size: elements that share a scale. scaled: divide by 1 + the largest variance, for error feedback.
     """

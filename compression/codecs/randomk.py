@@ -31,7 +31,7 @@ from kvstore.parameters import FLOAT32_MAX
 
 
 class RandomKParams(SparseParams, frozen=True, tag="randomk"):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: of the values sent.
+    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way.
 
     unbiased: multiply by n / k; right on average, and noisy. scaled: take that back, for error feedback.
     """

@@ -55,7 +55,7 @@ VALUE_DTYPES: dict[str, np.dtype[Any]] = {
 }  # fmt: skip
 
 _STAGE = 0.25
-"""Of the warm-up of dgc: each stage sends a quarter of the one before (75 %, 93.75 %, 98.4 %, 99.6 % are left out)."""
+"""Each stage of dgc's warm-up sends a quarter of the one before (75 %, 93.75 %, 98.4 %, 99.6 % are left out)."""
 
 
 class Sent(NamedTuple):
@@ -66,7 +66,7 @@ class Sent(NamedTuple):
 
 
 class SparseParams(Params, frozen=True):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: of the values sent."""
+    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way."""
 
     ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.01
     value_dtype: Literal["float32", "float16", "bfloat16"] = "float32"
@@ -94,7 +94,7 @@ class SparseCodec(Codec):
         return Payload(np.concatenate([payload.data, gaps]), payload.meta), Sent(sent, indices)
 
     def payload_of(self, values: Array, meta: dict[str, int | float | str]) -> tuple[Payload, Array]:
-        """A payload of values alone, and what they decode to, which lies where they do."""
+        """Return a payload of values without indices, and the decoded values on the device of `values`."""
         name = self.params.value_dtype
         sent = saturated(on_host(values), VALUE_DTYPES[name])
         payload = Payload(sent.view(np.uint8), {**meta, "value": name})
@@ -139,7 +139,7 @@ def open_indices(gaps: NDArray[np.uint8], count: int, ctx: Context) -> Indices:
 
 
 def count_of(n: int, ratio: float) -> int:
-    """How many of n elements are sent: the share, rounded, at least 1 of any."""
+    """Return how many of n elements are sent: their share, rounded, but at least one unless n is 0."""
     return min(n, max(1, round(ratio * n)))
 
 
@@ -167,11 +167,11 @@ def _gap_dtype(count: int, n: int) -> np.dtype[Any]:
 
 
 class TopKParams(SparseParams, frozen=True, tag="topk"):
-    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: of the values sent."""
+    """ratio: share of the elements of each chunk that is sent, one at least. value_dtype: their type on the way."""
 
 
 class FusedSparse(SparseCodec, FusedFeedback):
-    """Takes off the residual what was sent of it."""
+    """A sparse codec that subtracts the sent elements from the residual itself, without decoding its payload."""
 
     @abstractmethod
     def send(self, x: Array, ctx: Context) -> tuple[Payload, Sent]:
@@ -200,7 +200,7 @@ class TopK(FusedSparse):
 class DgcParams(SparseParams, frozen=True, tag="dgc"):
     """The defaults are the paper's.
 
-    ratio: share of the elements that is sent. value_dtype: of the values sent. momentum: as of all codecs, but 0.9.
+    ratio: share of the elements that is sent. value_dtype: the type they travel in. momentum: 0.9 by default.
     clip: largest l2 norm of one worker's gradient of a key before the momentum, 0 for none; the paper takes the norm
         for one machine times N ** -0.5 for N workers.
     warmup_stages: stages that send 1/4, 1/16, ... of the elements first. stage_rounds: rounds in each, an epoch's.
@@ -240,7 +240,7 @@ class Dgc(SparseCodec, Scaled):
 
 
 class Ef21Params(SparseParams, frozen=True, tag="ef21"):
-    """ratio: share of the elements that is sent. value_dtype: of the values sent."""
+    """ratio: share of the elements that is sent. value_dtype: their type on the way."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -51,9 +51,9 @@ LARGEST, LARGEST_HALF = 2.0**127, 2.0**15
 """Powers of two that float32 and float16 still have."""
 
 SAMPLE = 2048
-"""So many elements tell enough of a chunk. They are others at each push, so that none escapes for long."""
+"""The threshold is chosen from this many elements of a chunk. Each push takes others, so none is missed for long."""
 _LINE = 16
-"""Elements that memory hands over at once: those between cost time too."""
+"""The elements of a cache line. Samples are whole lines, since reading one element costs as much."""
 
 
 class TwoBitParams(Params, frozen=True, tag="2bit"):
@@ -167,6 +167,6 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
 
 
 def _some_lines(x: Array, round: int) -> Array:
-    """About SAMPLE elements: lines in equal distances, an odd one, so that they do not follow a matrix's columns."""
+    """Return about `SAMPLE` elements. The step between lines is odd, so that they do not follow a matrix's columns."""
     step = x.size // SAMPLE | 1
     return x[: x.size // _LINE * _LINE].reshape(-1, _LINE)[round % step :: step]

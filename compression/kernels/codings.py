@@ -58,7 +58,7 @@ class Coding(StrEnum):
 Code: TypeAlias = Coding | Literal["gap"]
 
 BY_LEVEL = tuple(coding for coding in Coding if coding not in (Coding.HUFFMAN, Coding.AUTO))
-"""Those with a codeword for each level."""
+"""The codings that have a codeword for each level."""
 
 
 def omega(k: int) -> str:
@@ -103,7 +103,7 @@ def lengths_of(coding: Coding, s: int) -> Counts:
 
 
 def most_bits(coding: Coding, m: int, s: int) -> int:
-    """No stream of m levels up to s takes more bits."""
+    """Return the most bits that a stream of m levels up to s can take."""
     if coding == Coding.HUFFMAN:
         return 8 * huffman.most_bytes(m) + m * fixed_bits(s)
     most = m * int(lengths_of(coding, s).max())

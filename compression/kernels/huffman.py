@@ -103,7 +103,7 @@ class Pairs(NamedTuple):
 
 
 def most_bytes(m: int) -> int:
-    """Parts 1 to 3 of m levels take no more bytes."""
+    """Return the most bytes that parts 1 to 3 of the stream take for m levels."""
     return HEADER + 4 + MOST_LENGTH * 2 * -(-m // 32) if m else 0
 
 
@@ -119,14 +119,14 @@ def pairs_of(kernels: ModuleType, levels: NDArray[np.int16]) -> Pairs:
 
 
 def write(kernels: ModuleType, pairs: Pairs) -> list[NDArray[np.uint8]]:
-    """Parts 1 to 3."""
+    """Return parts 1 to 3 of the stream."""
     lengths, (words, _) = pairs.lengths.astype(np.uint8), kernels.canonical(pairs.lengths)
     parts = [lengths[::2] << 4 | lengths[1::2], pairs.sizes.astype("<u4").view(np.uint8)]
     return parts + [kernels.write(quarter, words)[0] for quarter in pairs.quarters]
 
 
 def read(kernels: ModuleType, data: NDArray[np.uint8], m: int, s: int) -> tuple[NDArray[np.int16], NDArray[np.uint8]]:
-    """The m levels, 8 in place of those beyond a nibble, and part 4; BrokenCodeError if the bytes are no such."""
+    """Return the m levels, with 8 for those beyond a nibble, and part 4. Raises BrokenCodeError for other bytes."""
     if data.size < HEADER:
         raise BrokenCodeError(f"the header of a code takes {HEADER} bytes, not {data.size}")
     lengths = (np.repeat(data[:128], 2) >> _SHIFTS & 15).astype(np.int64)

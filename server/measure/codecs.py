@@ -27,7 +27,7 @@ from kvstore.server.tables import console, table
 
 Floats = NDArray[np.float32]
 LATE_ROUND = 1_000_001
-"""Beyond all warm-ups, and one whose share of elements sent is counted."""
+"""The round that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
 PAYS = 0.95
 """Compression pays if its round takes at most this share of the raw one's."""
 
@@ -71,7 +71,7 @@ def parse_bandwidth(text: str) -> float:
     """Bytes per second of '1gbit', '100 Mbit/s', '100Mbps', '1.5GB': a lone b is a bit, B a byte.
 
     Raises:
-        ParameterError: it is none.
+        ParameterError: the text is no bandwidth.
     """
     found = re.fullmatch(r"(\d+\.?\d*|\.\d+)\s*([kmgtKMGT]?)((?i:bit)|b|B)(?:/s|ps)?", text.strip())
     amount = float(found[1]) * _SCALES[found[2].lower()] / (1 if found[3] == "B" else 8) if found else 0.0
@@ -143,7 +143,7 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
 def measure_all(
     arrays: Sequence[Floats], params: Sequence[Params], repeats: int = 3, tell: Callable[[str], object] = lambda _: None
 ) -> list[Figure]:
-    """A figure for each codec; one that fails is told by its error. `tell` hears what is being measured."""
+    """Measure each codec, and report progress to `tell`. The figure of a codec that fails holds its error."""
     figures = []
     for number, codec in enumerate(params, 1):
         tell(f"measuring {label(codec)} ({number} of {len(params)})")
@@ -185,7 +185,7 @@ def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Par
 
 
 def thresholds(arrays: Sequence[Floats]) -> tuple[float, float, float]:
-    """Of 2bit, as they suit single arrays: the least, that in the middle of all elements, and the largest."""
+    """Return the least, the median (over all elements) and the largest threshold that 2bit chooses for the arrays."""
     chosen = sorted((threshold, x.size) for x in arrays if (threshold := threshold_for(x.reshape(-1))))
     if not chosen:
         return 0.0, 0.0, 0.0

@@ -29,7 +29,7 @@ SAMPLE = 2000
 VALUE_BYTES = 4
 
 NEAR = 0.01
-"""Mean square distance, the first being 1, at which models count as come together: ten times nearer."""
+"""Models have come together at this share of their first mean square distance: they are ten times nearer then."""
 
 
 class Scheme(StrEnum):

@@ -47,7 +47,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Coding:
-    """A codec as measured: bytes that it leaves of one, and seconds that it computes per byte of a gradient.
+    """A measured codec: the share of the bytes that it sends, and the seconds that it takes per byte of a gradient.
 
     `suits_hook`: it needs no servers, and loses nothing for good if it runs at every step.
     """

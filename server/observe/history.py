@@ -1,4 +1,4 @@
-"""What a job has done until now: made of what its scheduler knows at one time after another. Pure."""
+"""The history of a job, made of one status of its scheduler after another. It reads no clock."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from kvstore.server.observe.shares import Spent, holding_back, spent
 from kvstore.terms import Role
 
 WINDOW = 30.0
-"""Seconds that what is said of now covers, or `ROUNDS` rounds where those take longer."""
+"""Current figures are means over this many seconds, or over `ROUNDS` rounds if those take longer."""
 ROUNDS = 3
 LATE = 5.0
-"""Seconds after which a push that the others wait for is missed, or three rounds where those take longer."""
+"""A push is late after this many seconds, or after `ROUNDS` rounds if those take longer."""
 SILENT = 10.0
 """Seconds without a sign of life after which a worker is called late."""
 OUT = ("lost", "left")
@@ -25,7 +25,7 @@ BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 """Seconds that rounds may take, for their histogram."""
 PACE = "rounds a minute"
 MOST = 600
-"""Points of a curve that are kept; then each two become one."""
+"""When a curve has more points than this, its neighbouring points are merged in pairs."""
 NO_STATUS = Status(sequence=0, role=Role.SCHEDULER, rank=0, job="", num_workers=0, num_servers=0)
 """A job without processes, which is shown until the scheduler's first status has come."""
 
@@ -124,7 +124,7 @@ class History:
     def _count_rounds(self, round: int) -> None:
         if round <= self.round:
             return
-        if self._samples:  # what came before the first round was none
+        if self._samples:  # the time before the first round does not count
             seconds, rounds = self.now - self._samples[-1].now, round - self.round
             self.round_times[bisect_left(BUCKETS, seconds / rounds)] += rounds
             self.round_seconds += seconds
@@ -137,7 +137,7 @@ class History:
 
     @property
     def workers(self) -> list[ProcessStatus]:
-        """All that have ever been in the job, in no order."""
+        """All workers that have ever been in the job, in no order."""
         return [process for process in self.status.processes if process.role is Role.WORKER]
 
     @property
@@ -161,7 +161,7 @@ class History:
 
     @property
     def _patience(self) -> float:
-        """Seconds without a push after which one is missed: three rounds as they were until the last one."""
+        """The seconds after which a push is late: the time of `ROUNDS` recent rounds, and at least `LATE`."""
         if len(self._samples) < 2:
             return LATE
         first, last = self._samples[0], self._samples[-1]

@@ -51,7 +51,7 @@ def respond(history: History, path: str, token: str) -> Answer:
 
 
 class Handler(BaseHTTPRequestHandler):
-    """Reads one request, and answers it, while it is made. `respond`: from its path to the answer."""
+    """Reads and answers one request in its constructor. `respond` returns the answer for a path."""
 
     def __init__(self, connection: socket.socket, respond: Callable[[str], Answer]) -> None:
         self._respond = respond

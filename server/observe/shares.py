@@ -2,7 +2,7 @@
 
 A worker tells for how long its program waited, and for how long a push of it was on its way. In a synchronous round all
 wait until the last one has pushed, so what is left of the wait has two reasons: the last push, and the network and the
-servers after it. The worker that pushes last waits for nobody: its rest is the network, and that much is so of all.
+servers after it. The worker that pushes last waits for nobody: the rest of its wait is the network's share for all.
 
     waits, less its own pushes     0 ████                 the last one: all of it is network
                                    1 ████▒▒▒▒▒▒▒▒▒▒▒      ▒ it waits for worker 0

@@ -1,7 +1,7 @@
 """Shows a job over HTTP on this machine's loopback address, from threads of the scheduler's process.
 
-These share one thing with the scheduler: its latest `Status`, which nobody changes. What HTTP takes is imported when
-somebody asks.
+These share one thing with the scheduler: its latest `Status`, which nobody changes. The modules for HTTP are imported
+when the first request comes.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Observer:
         self._next_status = 0.0
         self._history = History()
         self._guard = threading.Lock()
-        """Of the history: each request has a thread of its own."""
+        """Guards the history, since each request has a thread of its own."""
         self._room = threading.Semaphore(MOST)
         self._closed = threading.Event()
 

@@ -32,7 +32,7 @@ class JobStatus:
 
     @property
     def answers(self) -> dict[int, Status]:
-        """By rank, what the servers said that answered."""
+        """The status of each server that answered, by rank."""
         return {rank: answer for rank, answer in sorted(self.servers.items()) if isinstance(answer, Status)}
 
 
@@ -94,7 +94,7 @@ def ask_job(config: Config, timeout: float = 5.0, *, keys: bool = False) -> JobS
 def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     """Reach the scheduler and every process that should be in its job; one finding each, within `timeout` seconds."""
     end = time.monotonic() + timeout
-    deadline = end - timeout / 10  # what hears of its deadline itself can say more than that it is late
+    deadline = end - timeout / 10  # a check that times out by itself can say why; one that is cut off cannot
     where = f"{ENVIRONMENT['root_uri']} {config.root_uri!r}, {ENVIRONMENT['root_port']} {config.root_port}"
     (job,) = within(timeout, [lambda: _reach(lambda: scheduler_endpoint(config), deadline, config)])
     if isinstance(job, KVStoreError):
@@ -133,7 +133,7 @@ def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStore
 
 
 def _finding(role: Role, rank: int, result: str | KVStoreError) -> Finding:
-    """`result`: how the process does, or an error whose fact `hint` says what to do."""
+    """Make a finding of a text that says how the process does, or of an error whose fact `hint` says what to do."""
     hint = result.facts.get("hint", "") if isinstance(result, KVStoreError) else ""
     return Finding(role, rank, isinstance(result, str), str(result), str(hint))
 

@@ -52,7 +52,7 @@ def _put(out: int, at: int, word: np.uint64, count: int | np.int64, code: np.uin
 
 @jit
 def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
-    """With four counters of each symbol, so that equal neighbours do not wait for each other."""
+    """Count the symbols. Each has four counters, so that equal neighbours do not wait for each other."""
     first, second, third, fourth = counts
     full = len(symbols) // 4 * 4
     for i in range(0, full, 4):
@@ -66,7 +66,7 @@ def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
 
 @jit
 def _pairs(twos: NDArray[np.uint32], pairs: NDArray[np.uint8]) -> None:
-    """twos: two levels each, the first in the lower half."""
+    """Pack levels into nibbles. Each word of `twos` holds two levels, the first in its lower half."""
     for i in range(len(pairs)):
         first = uint32(uint32(twos[i] + uint32(MOST_SIZE)) & uint32(0xFFFF))
         second = uint32(uint32(uint32(twos[i] >> uint32(16)) + uint32(MOST_SIZE)) & uint32(0xFFFF))
@@ -98,7 +98,7 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
 
 @jit
 def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: int) -> Any:
-    """at_once: so many codewords, 1, 2 or 4, have 56 bits at most. Returns the number of bits."""
+    """Write the codewords and return the number of bits. `at_once` (1, 2 or 4) of them must fit into 56 bits."""
     low, eight, full = np.uint64(255), np.uint64(8), len(symbols) // 4 * 4
     at, word, count = 0, np.uint64(0), np.int64(0)
     for i in range(0, full, 4):
@@ -125,7 +125,7 @@ def _read(
     data: int, bits: int, head: int, heads: NDArray[np.uint32], starts: NDArray[np.uint64],
     order: NDArray[np.uint32], s: int, levels: NDArray[np.int16],
 ) -> Any:  # fmt: skip
-    """Whether the bits are exactly those of the levels. For the rest see `_lookup`."""
+    """Fill in the levels, and return whether they took exactly `bits` bits. The tables are those of `_lookup`."""
     place, i, m, rest = np.int64(0), 0, len(levels), np.uint64(64 - head)
     while i < m:
         if place > bits:
@@ -172,7 +172,7 @@ def _read_aligned(data: Bytes, s: int, levels: Levels) -> Any:
 
 @jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
-    """Four codewords: the place behind them, and their bytes."""
+    """Read four codewords, and return the position behind them and their four bytes."""
     low, top, found = np.uint32(255), np.uint64(64 - MOST_LENGTH), uint32(0)
     word = _load(data, place)
     for i in range(4):
@@ -185,7 +185,7 @@ def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
 
 @jit
 def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], fours: NDArray[np.uint32]) -> Any:
-    """fours: four bytes each, by quarters, which are read side by side: none waits for another's codewords."""
+    """Read the four quarters into the rows of `fours` side by side, so that none waits for another's codewords."""
     p0, p1, p2, p3, last = 8 * ends[0], 8 * ends[1], 8 * ends[2], 8 * ends[3], 8 * ends[4]
     for i in range(fours.shape[1]):
         if max(max(p0, p1), max(p2, p3)) > last:

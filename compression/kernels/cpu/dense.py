@@ -151,7 +151,7 @@ def _decode_ints_add(codes: NDArray[np.int8], scales: Floats, block: int, out: F
 
 @jit
 def sums_of_squares(x: Floats, sums: NDArray[Any]) -> None:
-    """By lanes: element e belongs to lane e % len(sums)."""
+    """Sum the squares in lanes: element e goes to lane e % len(sums)."""
     lanes = len(sums)
     sums[:] = 0
     full = len(x) // lanes * lanes

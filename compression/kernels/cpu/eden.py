@@ -89,7 +89,7 @@ def _transform(values: Floats) -> None:
 
 @jit
 def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
-    """Which elements are negative. sums: of the magnitudes, word by word."""
+    """Set the bits of negative elements in `plane`, and sum the magnitudes of each word's elements."""
     lanes, bits = len(plane), y.view(np.uint32)
     plane[:], sums[:] = 0, 0
     for k in range(32):
@@ -101,7 +101,7 @@ def _collect_signs(y: Floats, plane: Words, sums: Floats) -> None:
 
 @jit
 def _collect_large(y: Floats, bound: np.float32, plane: Any, sums: Floats) -> None:
-    """Which elements have a magnitude of `bound` or more. sums: of their magnitudes, word by word."""
+    """Set the bits of magnitudes from `bound` on in `plane`, and sum these magnitudes for each word."""
     lanes = len(plane)
     plane[:], sums[:] = 0, 0
     for k in range(32):
@@ -124,7 +124,7 @@ def _flip(y: Words, plane: Words, mask: np.uint32) -> None:
 
 @jit
 def _fill(y: Floats, plane: Words, value: np.float32) -> None:
-    """`value`, or its negative where the plane's bit is set."""
+    """Fill y with `value`, or with its negative where the plane's bit is set."""
     lanes = len(plane)
     for k in range(32):
         group, bit = y[k * lanes : (k + 1) * lanes], uint32(uint32(1) << uint32(k))
@@ -156,7 +156,7 @@ def _multiply_add(y: Floats, plane: Words, factor: np.float32, out: Floats) -> N
 
 @jit
 def _count(plane: Words) -> int:
-    """The bits that are set."""
+    """Count the bits that are set."""
     count = 0
     for j in range(len(plane)):
         x = uint32(plane[j] - uint32(uint32(plane[j] >> uint32(1)) & uint32(0x55555555)))

@@ -89,7 +89,7 @@ def spread(byte: np.uint8) -> Any:
 
 @jit
 def _decode2(data: NDArray[np.int64], t: np.float32, out: Floats, add: bool) -> None:
-    """data: the addresses of the payloads."""
+    """Write or add the sum of the payloads whose addresses are in `data`."""
     zero = float32(len(data))  # so many payloads of value 0, each counted as value + 1
     words = np.empty(_BLOCK // 4, np.uint32)
     counts = words.view(np.uint8)

@@ -17,7 +17,7 @@ from kvstore.compression.kernels.reference.dense import LANES, Format, blocks_of
 
 
 def max_abs(x: Array) -> float:
-    """Waits for the device."""
+    """Return the largest magnitude, for which the host has to wait for the device."""
     largest = empty_bytes(4, x)
     largest.fill(0)
     launch("max_abs_bits", x.size, check(x, np.float32, x.size), x.size, largest.view(np.uint32))

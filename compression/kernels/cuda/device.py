@@ -28,7 +28,7 @@ def address_of(array: Array) -> int:
 
 
 def check(array: Array, dtype: type, size: int) -> Array:
-    """`array`; ArrayError unless it is 1-d and contiguous, with `size` elements of `dtype`."""
+    """Return `array`; raise ArrayError unless it is 1-d and contiguous, with `size` elements of `dtype`."""
     if array.dtype != dtype or array.shape != (size,) or not array.flags.c_contiguous:
         raise ArrayError(
             f"a kernel takes a 1-d contiguous {np.dtype(dtype)} of {size} elements, "

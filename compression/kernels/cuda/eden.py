@@ -45,7 +45,7 @@ def decode(scales: Array, codes: Array, key: int, chunk: int, block: int, bits: 
 
 
 def _transform(y: Array, block: int) -> None:
-    """Every block's, in place, a launch for each stage."""
+    """Apply the Walsh-Hadamard transform to every block in place, with one launch for each stage."""
     h = 1
     while h < min(block, y.size):
         launch("eden_stage", y.size // 2, y, y.size, block, h)

@@ -21,7 +21,7 @@ def quantise2(gradient: Array, residual: Array, threshold: float, least: float, 
 
 
 def best_threshold(values: Array) -> float:
-    """On the host, since these are a few thousand values."""
+    """Choose the threshold on the host, since there are only a few thousand values."""
     host = on_host(values)
     threshold: float = kernels_for("twobit", host).best_threshold(host)
     return threshold

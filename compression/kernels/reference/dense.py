@@ -37,7 +37,7 @@ class Format(NamedTuple):
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """Of the codes."""
+        """The integer type of the codes."""
         return np.dtype(np.uint8 if self.nbytes == 1 else "<u2")
 
     @property

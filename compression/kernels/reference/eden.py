@@ -36,7 +36,7 @@ BOUNDS = {bits: (levels[1:] + levels[:-1]) / np.float32(2) for bits, levels in L
 
 
 def largest_scale(bits: int, block: int) -> float:
-    """Of a block: no decoded value can overflow, and the largest float alone in its block arrives."""
+    """Return the largest scale of a block. No decoded value overflows with it, but the largest float still arrives."""
     return float(np.float32(0.99999 * FLOAT32_MAX / (block * float(LEVELS[bits][-1]))))
 
 
@@ -117,7 +117,7 @@ def transform(rows: Array) -> Array:
 
 
 def _groups(n: int, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
-    """Of all blocks but the last, then of the last: their numbers, elements, padded elements, and width."""
+    """Yield block numbers, elements, padded elements and width: first of all blocks but the last, then of the last."""
     last = (n - 1) // block if n else 0
     if last:
         yield slice(0, last), slice(0, last * block), slice(0, last * block), block
@@ -142,19 +142,19 @@ def _signs(like: Array, key: int, chunk: int, padded: slice, width: int) -> Arra
 
 
 def _unpacked(plane: Array) -> Array:
-    """(m, words) to (m, 32, words), 0 or 1."""
+    """Unpack words of shape (m, words) into bits of shape (m, 32, words)."""
     shifts = moved_to(plane, np.arange(32, dtype=np.uint32))
     return plane[:, None] >> shifts[:, None] & np.uint32(1)
 
 
 def _packed(bits: Array) -> Array:
-    """(m, 32, words) to (m, words)."""
+    """Pack bits of shape (m, 32, words) into words of shape (m, words)."""
     shifts = moved_to(bits, np.arange(32, dtype=np.uint32))
     return (bits.astype(np.uint32) << shifts[:, None]).sum(axis=1, dtype=np.uint32)
 
 
 def _negated(rows: Array, plane: Array) -> Array:
-    """(m, 32, words) float32, with another sign where the bit is set."""
+    """Negate the elements of `rows`, of shape (m, 32, words), whose bit is set in the plane."""
     return np.where(_unpacked(plane) == 1, -rows, rows)
 
 
