@@ -17,7 +17,7 @@ Two relatives write the same payloads, with one level: `terngrad` and `topsum`, 
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
@@ -78,6 +78,17 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
         return 7 if self.levels is None else self.levels
 
 
+class Levels(NamedTuple):
+    """What a payload holds: the buckets' norms, and levels up to s in buckets of d where the norm is not 0."""
+
+    norms: Array
+    levels: Array
+    """int16, or with `packed` the bytes of the fixed coding, which a kernel decodes as they are."""
+    packed: bool
+    d: int
+    s: int
+
+
 class LevelCodec(Codec):
     """The base of all codecs that write the payloads of `qsgd`; it reads them."""
 
@@ -104,17 +115,35 @@ class LevelCodec(Codec):
             m -= count * d - ctx.n  # the last bucket is shorter
         if coding == Coding.FIXED and bits != m * fixed_bits(s):
             raise payload_error(ctx, f"{m} levels take {m * fixed_bits(s)} bits, not {bits}")
+        codes = data[4 * count :]
+        if coding == Coding.FIXED and _all_are_levels(s, d):
+            return Levels(norms, codes, True, d, s)
         try:
-            levels = decode(coding, data[4 * count :], bits, m, s)
+            levels = decode(coding, codes, bits, m, s)
         except BrokenCodeError as error:
             raise payload_error(ctx, str(error)) from None
-        return levels, norms, d, s
+        return Levels(norms, levels, False, d, s)
 
     def add(self, opened: Opened, out: Array) -> None:
-        add_into(out, lambda target: kernels_for("qsgd", out).dequantise(*opened, target, True))
+        add_into(out, lambda target: _decode(opened, target, add=True))
 
     def write(self, opened: Opened, out: Array) -> None:
-        write_into(out, lambda target: kernels_for("qsgd", out).dequantise(*opened, target, False))
+        write_into(out, lambda target: _decode(opened, target, add=False))
+
+
+def _all_are_levels(s: int, d: int) -> bool:
+    """Whether every pattern of bits of the fixed coding is a level, in whole bytes for each bucket."""
+    width = fixed_bits(s)
+    return s == (1 << (width - 1)) - 1 and (width == 8 or (width == 4 and d % 2 == 0))
+
+
+def _decode(opened: Levels, out: Array, *, add: bool) -> None:
+    norms, levels, packed, d, s = opened
+    kernels = kernels_for("qsgd", out)
+    if packed:
+        kernels.decode_fixed(levels, norms, d, fixed_bits(s), out, add)
+    else:
+        kernels.dequantise(levels, norms, d, s, out, add)
 
 
 def level_payload(norms: Array, levels: Array, s: int, d: int, coding: Coding) -> Payload:

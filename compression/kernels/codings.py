@@ -144,7 +144,7 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
 
 def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
     """The m levels; BrokenCodeError unless the bits are exactly those of m levels up to s."""
-    kernels, levels = kernels_for("codings", data), np.empty(m, np.int16)
+    kernels, levels = kernels_for("codings", data), np.zeros(m, np.int16)
     if coding not in (Coding.HUFFMAN, Coding.ELIAS_SPARSE) or not m:
         kernels.read(Coding.FIXED if not m else coding, data, bits, s, levels)  # without levels any bits are refused
     elif coding == Coding.ELIAS_SPARSE:
@@ -191,5 +191,4 @@ def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Le
         raise BrokenCodeError(f"the gaps do not lead to places among {levels.size} levels")
     found = np.zeros(places.size, np.int16)
     kernels.read(Coding.ELIAS_SPARSE, data[start:], bits - 8 * start, s, found)
-    levels.fill(0)
     levels[places] = found

@@ -11,6 +11,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import click
@@ -88,19 +89,15 @@ def qsgd_cases(gradient: NDArray[np.float32]) -> list[Case]:
     found = []
     for bits, bar, aim in ((4, 2.5, 1.4), (8, 2.4, 1.3)):
         s = (1 << (bits - 1)) - 1
+        norms, all_levels = ops.quantise(gradient, d, s, False, 1, 0)
+        data = encode_levels(Coding.FIXED, all_levels, s)[1]
 
-        def quantise(number: int, span: slice, s: int = s) -> tuple[Any, ...]:
-            norms, levels = ops.quantise(gradient[span], d, s, False, 1, number)
-            return norms, *encode_levels(Coding.FIXED, levels, s), levels.size
-
-        coded = [quantise(number, span) for number, span in enumerate(spans)]
-
-        def decode(number: int, span: slice, s: int = s, coded: list[Any] = coded) -> None:
-            norms, coding, data, bits, count = coded[number]
-            ops.dequantise(decode_levels(coding, data, bits, count, s), norms, d, s, out[span], False)
+        def quantise(number: int, span: slice, s: int = s) -> None:
+            encode_levels(Coding.FIXED, ops.quantise(gradient[span], d, s, False, 1, number)[1], s)
 
         found.append(Case(f"qsgd {bits} bit", each(quantise), bar, aim))
-        found.append(Case(f"qsgd {bits} bit decode", each(decode), 0.75, 0.6))
+        decode = partial(ops.decode_fixed, data, norms, d, bits, out, False)
+        found.append(Case(f"qsgd {bits} bit decode", decode, 0.75, 0.6))
     levels = [ops.quantise(gradient[span], d, 23, True, 1, number)[1] for number, span in enumerate(spans)]
     bars = {Coding.HUFFMAN: (3.0, 4.0), Coding.ELIAS_DENSE_NZ: (5 / copy_ns, 10 / copy_ns)}
     for coding in (Coding.HUFFMAN, Coding.ELIAS_DENSE, Coding.ELIAS_DENSE_NZ, Coding.ELIAS_SPARSE):

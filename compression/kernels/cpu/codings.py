@@ -14,8 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, fixed_bits, words_of
-from kvstore.compression.kernels.cpu import pointers
-from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint8, uint32
+from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint32
 from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCodeError
 from kvstore.compression.kernels.huffman import canonical as canonical_python
 from kvstore.compression.kernels.huffman import code_lengths as code_lengths_python
@@ -149,28 +148,6 @@ def _read(
 
 
 @jit
-def _level(code: np.uint8, sign: int) -> Any:
-    """Return the level of a codeword of the fixed coding, whose highest bit is worth `sign`."""
-    return np.int8(sign - code) if uint8(code & sign) else np.int8(code)
-
-
-@jit
-def _read_aligned(data: Bytes, s: int, levels: Levels) -> Any:
-    """Read the fixed coding of s = 7 or 127 without a table; False for -0, the only pattern that is no codeword."""
-    valid = True
-    if s == 127:
-        for i in range(len(levels)):
-            levels[i] = _level(data[i], 128)
-            valid &= data[i] != 128
-    else:
-        for i in range(len(levels) // 2):
-            high, low = uint8(data[i] >> 4), uint8(data[i] & 15)
-            levels[2 * i], levels[2 * i + 1] = _level(high, 8), _level(low, 8)
-            valid &= (high != 8) & (low != 8)
-    return valid
-
-
-@jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
     """Read four codewords, and return the position behind them and their four bytes."""
     low, top, found = np.uint32(255), np.uint64(64 - MOST_LENGTH), uint32(0)
@@ -253,11 +230,8 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
-    if coding == Coding.FIXED and s in (7, 127) and bits == 8 * data.size == levels.size * fixed_bits(s):
-        _check(_read_aligned(pointers.read(data, np.uint8, data.size), s, levels))
-    else:
-        padded = _padded(data)
-        _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
+    padded = _padded(data)
+    _check(_read(address_of(padded), bits, *_lookup(coding, s), s, levels))
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:

@@ -11,9 +11,9 @@ import numpy as np
 from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.cpu.dense import max_bits, sum_lanes, sums_of_squares
 from kvstore.compression.kernels.cpu.philox import fill_dither
-from kvstore.compression.kernels.cpu.pointers import float32, jit, prefetch, read, uint32, write
+from kvstore.compression.kernels.cpu.pointers import AHEAD, float32, jit, prefetch, read, uint8, uint32, write
 from kvstore.compression.kernels.reference.dense import LANES
-from kvstore.compression.kernels.reference.twobit import Floats
+from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 from kvstore.parameters import FLOAT32_MAX
 
 _BLOCK = 512
@@ -80,6 +80,50 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
                 target[i] = nu * (float32(values[i]) / top)
 
 
+@jit
+def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
+    # level / s without a division: 16 bits of 1 / s times 7 bits of the level are exact, so the sum is rounded once
+    s, scale = (1 << (bits - 1)) - 1, 1 << (18 if bits == 4 else 22)
+    near = np.float64((2 * scale + s) // (2 * s)) / np.float64(scale)
+    most, least = float32(near), float32(1 / np.float64(s) - near)
+    fours = np.empty(_BLOCK // 4, np.uint32)
+    codes = fours.view(np.uint8)
+    at = 0
+    for bucket in range(len(norms)):
+        first, stop = bucket * d, min(bucket * d + d, len(out))
+        nu = norms[bucket]
+        if nu == float32(0):
+            if not add:
+                out[first:stop] = float32(0)
+            continue
+        for start in range(first, stop, _BLOCK):
+            size = min(_BLOCK, stop - start)
+            target = out[start : start + size]
+            for line in range(start + AHEAD, start + size + AHEAD, 16):
+                prefetch(out, line)
+            # level + 128 in a byte each: bytes to floats is what the compiler vectorises
+            if bits == 4:
+                twos = data[at // 2 : at // 2 + (size + 1) // 2]
+                for j in range(len(twos)):
+                    high, low = uint32(twos[j] >> 4), uint32(twos[j] & 15)
+                    codes[2 * j] = uint8(uint32(128) + high if high < uint32(8) else uint32(136) - high)
+                    codes[2 * j + 1] = uint8(uint32(128) + low if low < uint32(8) else uint32(136) - low)
+            else:
+                ones = data[at : at + size]
+                for i in range(size):
+                    code = uint32(ones[i])
+                    codes[i] = uint8(uint32(128) + code if code < uint32(128) else uint32(256) - code)
+            if add:
+                for i in range(size):
+                    part = float32(codes[i]) - float32(128)
+                    target[i] += nu * (part * most + part * least)
+            else:
+                for i in range(size):
+                    part = float32(codes[i]) - float32(128)
+                    target[i] = nu * (part * most + part * least)
+            at += size
+
+
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
     norms, levels = np.empty(-(-x.size // d), np.float32), np.empty(x.size, np.int16)
     d = min(d, max(x.size, 1))
@@ -89,3 +133,7 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
     _dequantise(levels, norms, d, s, write(out, np.float32, out.size), add)
+
+
+def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
+    _decode_fixed(read(data, np.uint8, data.size), norms, d, bits, write(out, np.float32, out.size), add)

@@ -12,9 +12,9 @@ import numpy as np
 
 from kvstore.compression.codec import Array
 from kvstore.compression.conversions import empty_bytes, moved_to, on_host
-from kvstore.compression.kernels.codings import Levels
+from kvstore.compression.kernels.codings import Coding, Levels, decode
 from kvstore.compression.kernels.cuda.device import check, launch
-from kvstore.compression.kernels.reference.twobit import Floats
+from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 
 
 def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
@@ -35,6 +35,11 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: b
     all_levels[_held(norms, d, n)] = levels
     arrays = moved_to(out, all_levels), moved_to(out, norms)
     launch("qsgd_dequantise", n, *arrays, n, d, np.int32(s), np.int32(add), check(out, np.float32, n))
+
+
+def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Array, add: bool) -> None:
+    s, m = (1 << (bits - 1)) - 1, int(_held(norms, d, out.size).sum())
+    dequantise(decode(Coding.FIXED, data, bits * m, m, s), norms, d, s, out, add)
 
 
 def _held(norms: Floats, d: int, n: int) -> Any:

@@ -14,7 +14,7 @@ import numpy as np
 from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.philox import dither16
 from kvstore.compression.kernels.reference.dense import LANES, blocks_of, lane_sums
-from kvstore.compression.kernels.reference.twobit import Floats
+from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 from kvstore.parameters import FLOAT32_MAX
 
 
@@ -53,6 +53,14 @@ def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: 
         at += target.size
         with np.errstate(over="ignore", invalid="ignore"):
             target[:] = target + values if add else values
+
+
+def decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, add: bool) -> None:
+    """`dequantise` straight from the fixed coding: 4 or 8 bits, all levels allowed; d even with 4 bits."""
+    codes = data if bits == 8 else np.stack([data >> 4, data & 15], axis=1).reshape(-1)
+    s = (1 << (bits - 1)) - 1
+    sizes = (codes & s).astype(np.int16)
+    dequantise(np.where(codes > s, -sizes, sizes), norms, d, s, out, add)
 
 
 def _l2(size: Floats) -> float:
