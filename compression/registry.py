@@ -1,4 +1,4 @@
-"""Names of codecs to the codecs themselves, and text parameters to typed ones.
+"""Finds codecs by their names, and turns parameters that are given as text into typed ones.
 
 Built-ins are named as 'module:Class' and imported on first use. A third party registers its codec with an
 entry point of the group `gradkv.codecs`: name = 'package.module:Class'.
@@ -8,27 +8,26 @@ from __future__ import annotations
 
 import importlib
 import json
-import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from functools import cache
 from types import MappingProxyType
 from typing import Literal, cast
 
 import msgspec
-import numpy as np
 
 from kvstore.compression.codec import Codec, Params, parameter_error
 from kvstore.errors import ConfigError, UnknownNameError, nearest_first
-from kvstore.parameters import allowed_values, convert_parameters, fields_of
+from kvstore.parameters import convert_parameters
 
 ENTRY_POINTS = "gradkv.codecs"
 
 _CODECS: dict[str, str | type[Codec]] = {
     "none": "kvstore.compression.codecs.none:NoneCodec",
+    "eden": "kvstore.compression.codecs.eden:Eden",
+    "drive": "kvstore.compression.codecs.eden:Drive",
     "2bit": "kvstore.compression.codecs.twobit:TwoBit",
     "qsgd": "kvstore.compression.codecs.qsgd:Qsgd",
-    "topsum": "kvstore.compression.codecs.topsum:Topsum",
+    "topsum": "kvstore.compression.codecs.qsgd:Topsum",
     "fp16": "kvstore.compression.codecs.rounded:Fp16",
     "bf16": "kvstore.compression.codecs.rounded:Bf16",
     "fp8": "kvstore.compression.codecs.rounded:Fp8",
@@ -36,25 +35,18 @@ _CODECS: dict[str, str | type[Codec]] = {
     "1bit": "kvstore.compression.codecs.onebit:OneBit",
     "topk": "kvstore.compression.codecs.sparse:TopK",
     "randomk": "kvstore.compression.codecs.randomk:RandomK",
-    "terngrad": "kvstore.compression.codecs.terngrad:TernGrad",
+    "terngrad": "kvstore.compression.codecs.qsgd:TernGrad",
     "natural": "kvstore.compression.codecs.natural:Natural",
     "dgc": "kvstore.compression.codecs.sparse:Dgc",
-    "drive": "kvstore.compression.codecs.eden:Drive",
-    "eden": "kvstore.compression.codecs.eden:Eden",
     "ef21": "kvstore.compression.codecs.sparse:Ef21",
     "powersgd": "kvstore.compression.codecs.powersgd:PowerSgd",
     "sparseloco": "kvstore.compression.codecs.sparseloco:SparseLoco",
 }
-CODECS: Mapping[str, str | type[Codec]] = MappingProxyType(_CODECS)
-"""What is registered, without entry points; a view, not to be changed."""
 
 AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "eden", "bits": 2})
 """What the type `auto` stands for, in pushes and in pulls: it costs no accuracy and needs no tuning."""
 
-_FOR_PULLS = "none, auto, eden from 2 bits, qsgd from 4 bits with norm max, int8, fp8, fp16 or bf16"
 _FOR_PUSHES_ALONE = ("error_feedback", "momentum", "on_nonfinite", "pull", "warmup_rounds")
-
-_SAMPLE = (1024, 1024)  # the shape of the key over which bits per element are counted
 
 
 def register(name: str, codec: str | type[Codec]) -> None:
@@ -115,7 +107,7 @@ def feedback_enabled(codec: Codec) -> bool:
 
 
 def parse_params(mapping: Mapping[str, object], *, top_level: bool = True) -> Params:
-    """Typed parameters from names to texts or values, such as {'type': '2bit', 'threshold': '0.5'}.
+    """Return typed parameters for a mapping of texts or values, such as {'type': '2bit', 'threshold': '0.5'}.
 
     Args:
         mapping: `type` names the codec, the rest are its parameters. {'type': 'auto'} means `eden` with 2 bits, for
@@ -166,9 +158,9 @@ def parse_pull(given: object) -> Params | Literal["none"]:
         try:
             setting = json.loads(given) if given.startswith("{") else {"type": given}
         except ValueError:
-            raise parameter_error("pull", given, _FOR_PULLS) from None
+            raise parameter_error("pull", given, allowed_for_pulls()) from None
     if not isinstance(setting, Mapping):
-        raise parameter_error("pull", given, _FOR_PULLS)
+        raise parameter_error("pull", given, allowed_for_pulls())
     for name in _FOR_PUSHES_ALONE:
         if name in setting:
             raise parameter_error("pull", given, f"a codec without {name!r}, which is a parameter of pushes")
@@ -182,8 +174,15 @@ def parse_pull(given: object) -> Params | Literal["none"]:
             if codec.feedback
             else "changes pulled values too much with these parameters"
         )
-        raise parameter_error("pull", given, f"{_FOR_PULLS}: {params.type} {reason}")
+        raise parameter_error("pull", given, f"{allowed_for_pulls()}: {params.type} {reason}")
     return params
+
+
+def allowed_for_pulls() -> str:
+    """Say what the parameter `pull` may be: the codecs that suit pulls with their default parameters."""
+    codecs = [codec for codec in map(codec_named, _CODECS) if codec.suits_pulls]
+    *names, last = (f"{codec.params.type} {codec.pull_condition}".strip() for codec in codecs)
+    return f"none, auto, {', '.join(names)} or {last}"
 
 
 def params_to_strings(params: Params) -> dict[str, str]:
@@ -196,48 +195,11 @@ def params_to_strings(params: Params) -> dict[str, str]:
     return texts
 
 
-@dataclass(frozen=True, slots=True)
-class ParameterRow:
-    """One parameter of a codec, as its type says."""
-
-    name: str
-    default: str
-    allowed: str
-
-
-@dataclass(frozen=True, slots=True)
-class CodecRow:
-    """What there is to know of a codec before using it; nothing of it is written by hand.
-
-    codec: with default parameters. bits_per_element: the most that float32 takes.
-    """
-
-    name: str
-    codec: Codec
-    summary: str
-    parameters: tuple[ParameterRow, ...]
-    bits_per_element: float
-
-
-def describe(names: Iterable[str] | None = None) -> list[CodecRow]:
-    """One row per registered codec, generated from the types."""
-    return [_row(name) for name in (known_names() if names is None else names)]
-
-
-def _row(name: str) -> CodecRow:
-    codec = codec_named(name)
-    parameters = tuple(
-        ParameterRow(info.name, _default(info), _FOR_PULLS if info.name == "pull" else allowed_values(info.type))
-        for info in fields_of(codec.params_type)
-    )
-    summary = (type(codec).__doc__ or "").strip().splitlines()[0]
-    return CodecRow(
-        name, codec, summary, parameters, 8 * codec.key_bytes(_SAMPLE, np.dtype(np.float32)) / math.prod(_SAMPLE)
-    )
-
-
-def _default(info: msgspec.structs.FieldInfo) -> str:
-    return "" if info.required or info.default is None else _text(info.default)
+def label(params: Params) -> str:
+    """Return the type, and the parameters that differ from their defaults: 'qsgd bits=8'."""
+    defaults = params_to_strings(codec_named(params.type).params)
+    changed = [f"{name}={text}" for name, text in params_to_strings(params).items() if defaults.get(name) != text]
+    return " ".join([params.type, *changed])
 
 
 def _text(value: object) -> str:

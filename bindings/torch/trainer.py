@@ -11,16 +11,8 @@ from msgspec import Meta
 import torch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Parameters, Source, refused
-from kvstore.bindings.torch.states import KeptStates, Tensors, load_states, save_states
-from kvstore.bindings.torch.store import (
-    BindingKeys,
-    Compression,
-    Store,
-    broadcast_tensors,
-    open_store,
-    refuse_asynchronous_store,
-    suited_to,
-)
+from kvstore.bindings.torch.states import KeptStates, load_states, save_states
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store, suited_to
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec
@@ -62,9 +54,9 @@ class Trainer:
             params: a module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
             optimizer: a class of torch.optim or one made of it, which then runs here; or the name of one of the store's
                 ('sgd', 'adam', ...), which runs where the values are: on the servers of a dist store.
-            optimizer_params: of a class: its arguments; of a name: as `KVStore.set_optimizer`.
+            optimizer_params: the arguments of the class, or with a name those of `KVStore.set_optimizer`.
             kvstore: a store or the name of one. compression_params: as `KVStore.set_gradient_compression`.
-            update_on_kvstore: None: as the optimizer is; else a check of that.
+            update_on_kvstore: follows from `optimizer`; if it is given, it has to agree.
 
         Raises:
             ParameterError, UnknownNameError: name the parameter, what was given and what is allowed.
@@ -79,9 +71,7 @@ class Trainer:
         if update_on_kvstore not in (None, isinstance(self._optimizer, str)):
             allowed = "True with the name of a store's optimizer, False with one of torch.optim"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
-        store = open_store(kvstore)
-        if not isinstance(self._optimizer, str):
-            refuse_asynchronous_store(store)
+        store = open_store(kvstore, for_sums=self.optimizer is not None)
         self._keys = BindingKeys(store, suited_to(self._optimizer, compression_params))
         self._divisor = float(store.num_workers)
         self._begun = False
@@ -90,12 +80,12 @@ class Trainer:
             self._install(self._divisor)
         self._keys.broadcast(self._parameters.tensors)
         self._versions = self._parameters.versions()
-        """Where the store's optimizer updates: the weights as it left them."""
+        """The versions of the weights as the store's optimizer left them, by which the user's changes are noticed."""
         self._updates = store.joined_at
         broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
         if self.optimizer is not None:
-            self._kept_states.add(Tensors(lambda: self._parameters.tensors), self.optimizer)
+            self._kept_states.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
             self._kept_states.add(params)
 
@@ -166,7 +156,7 @@ class Trainer:
 
     @property
     def learning_rate(self) -> float:
-        """That of the first parameter group, or of the store's optimizer: with a schedule, that of its last update.
+        """The rate of the first parameter group, or the rate of the last update of the store's optimizer.
 
         Servers of an asynchronous store count all workers' updates; here they count as equally fast.
         """
@@ -177,7 +167,7 @@ class Trainer:
         return float(self._optimizer.param_groups[0]["lr"])
 
     def set_learning_rate(self, learning_rate: float) -> None:
-        """Set it, of all parameter groups, from the next step on. Every rank calls it with the same.
+        """Set the rate of all parameter groups from the next step on. Every rank calls it with the same rate.
 
         Raises:
             ParameterError: it is negative or not finite.

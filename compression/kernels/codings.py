@@ -58,7 +58,7 @@ class Coding(StrEnum):
 Code: TypeAlias = Coding | Literal["gap"]
 
 BY_LEVEL = tuple(coding for coding in Coding if coding not in (Coding.HUFFMAN, Coding.AUTO))
-"""Those with a codeword for each level."""
+"""The codings that have a codeword for each level."""
 
 
 def omega(k: int) -> str:
@@ -103,7 +103,7 @@ def lengths_of(coding: Coding, s: int) -> Counts:
 
 
 def most_bits(coding: Coding, m: int, s: int) -> int:
-    """No stream of m levels up to s takes more bits."""
+    """Return the most bits that a stream of m levels up to s can take."""
     if coding == Coding.HUFFMAN:
         return 8 * huffman.most_bytes(m) + m * fixed_bits(s)
     most = m * int(lengths_of(coding, s).max())
@@ -118,6 +118,8 @@ def encode(coding: Coding, levels: Levels, s: int) -> tuple[Coding, Bytes, int]:
     """The coding (for `auto` the one that was the shortest), the stream's bytes and its exact number of bits."""
     if not levels.size:
         return Coding.FIXED, np.zeros(0, np.uint8), 0
+    if coding == Coding.FIXED and fixed_bits(s) in (4, 8):
+        return coding, _write_aligned(levels, fixed_bits(s)), levels.size * fixed_bits(s)
     kernels, symbols = kernels_for("codings", levels), levels.view(np.uint16) + np.uint16(s)
     sparse = _write_sparse(kernels, symbols, s) if coding == Coding.ELIAS_SPARSE else None
     pairs = huffman.pairs_of(kernels, levels) if coding in (Coding.HUFFMAN, Coding.AUTO) else None
@@ -154,6 +156,16 @@ def decode(coding: Coding, data: Bytes, bits: int, m: int, s: int) -> Levels:
             raise BrokenCodeError(f"{large.size} large levels do not take {rest.size} bytes")
         levels[large] = decode(Coding.FIXED, rest, large.size * fixed_bits(s), large.size, s)
     return levels
+
+
+def _write_aligned(levels: Levels, width: int) -> Bytes:
+    """Write the fixed coding at a width of 4 or 8 bits, which is faster because no codeword lies in two bytes."""
+    signed = levels.astype(np.int8)
+    codes = np.abs(signed).view(np.uint8) | signed.view(np.uint8) & np.uint8(1 << (width - 1))
+    if width == 8:
+        return codes
+    twos = (np.append(codes, np.uint8(0)) if codes.size % 2 else codes).view("<u2")
+    return (twos * np.uint16(0x1001) >> 8).astype(np.uint8)  # both codes meet in the upper byte of the product
 
 
 def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> tuple[Bytes, int]:

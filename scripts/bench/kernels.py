@@ -11,6 +11,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import click
@@ -21,6 +22,7 @@ from rich.table import Table
 
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.codecs.randomk import strata
+from kvstore.compression.codecs.sparse import scatter_add
 from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.kernels import choose as kernels
@@ -87,15 +89,14 @@ def qsgd_cases(gradient: NDArray[np.float32]) -> list[Case]:
     found = []
     for bits, bar, aim in ((4, 2.5, 1.4), (8, 2.4, 1.3)):
         s = (1 << (bits - 1)) - 1
-        coded = ops.quantise_fixed(gradient, d, s, False, 1, 0)
+        norms, all_levels = ops.quantise(gradient, d, s, False, 1, 0)
+        data = encode_levels(Coding.FIXED, all_levels, s)[1]
 
-        def quantise(s: int = s) -> None:
-            ops.quantise_fixed(gradient, d, s, False, 1, 0)
+        def quantise(number: int, span: slice, s: int = s) -> None:
+            encode_levels(Coding.FIXED, ops.quantise(gradient[span], d, s, False, 1, number)[1], s)
 
-        def decode(coded: Any = coded, bits: int = bits) -> None:
-            ops.decode_fixed(coded[1], coded[0], d, bits, out, False)
-
-        found.append(Case(f"qsgd {bits} bit", quantise, bar, aim))
+        found.append(Case(f"qsgd {bits} bit", each(quantise), bar, aim))
+        decode = partial(ops.decode_fixed, data, norms, d, bits, out, False)
         found.append(Case(f"qsgd {bits} bit decode", decode, 0.75, 0.6))
     levels = [ops.quantise(gradient[span], d, 23, True, 1, number)[1] for number, span in enumerate(spans)]
     bars = {Coding.HUFFMAN: (3.0, 4.0), Coding.ELIAS_DENSE_NZ: (5 / copy_ns, 10 / copy_ns)}
@@ -160,7 +161,7 @@ def sparse_cases(folder: str, gradient: NDArray[np.float32]) -> list[Case]:
     return [
         Case("exact top 1 %", lambda: sparse.select_largest(gradient, k), 1.7, 1.25),
         Case("random 1 %: draw, gather", lambda: gradient[draw(n, k, 1, 0)[0]], 0.7, 0.5),
-        Case("random 1 %: scatter-add", lambda: sparse.scatter_add(values, indices, out), 0.4, 0.27),
+        Case("random 1 %: scatter-add", lambda: scatter_add(values, indices, out), 0.4, 0.27),
     ]
 
 

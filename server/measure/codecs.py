@@ -12,23 +12,22 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from kvstore.compression.codec import Context, Params, Scaled
+from kvstore.compression.codec import Params, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
-from kvstore.compression.registry import codec_named, known_names, make_codec, parse_params
+from kvstore.compression.registry import known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
 from kvstore.errors import ArrayError, ParameterError
 from kvstore.server.tables import console, table
 
 Floats = NDArray[np.float32]
 LATE_ROUND = 1_000_001
-"""Beyond all warm-ups, and one whose share of elements sent is counted."""
+"""The round that is measured. It comes after all warm-ups, and is one in which `SentShare` counts."""
 PAYS = 0.95
 """Compression pays if its round takes at most this share of the raw one's."""
 
@@ -72,7 +71,7 @@ def parse_bandwidth(text: str) -> float:
     """Bytes per second of '1gbit', '100 Mbit/s', '100Mbps', '1.5GB': a lone b is a bit, B a byte.
 
     Raises:
-        ParameterError: it is none.
+        ParameterError: the text is no bandwidth.
     """
     found = re.fullmatch(r"(\d+\.?\d*|\.\d+)\s*([kmgtKMGT]?)((?i:bit)|b|B)(?:/s|ps)?", text.strip())
     amount = float(found[1]) * _SCALES[found[2].lower()] / (1 if found[3] == "B" else 8) if found else 0.0
@@ -144,7 +143,7 @@ def resnet50_shapes() -> Iterator[tuple[int, ...]]:
 def measure_all(
     arrays: Sequence[Floats], params: Sequence[Params], repeats: int = 3, tell: Callable[[str], object] = lambda _: None
 ) -> list[Figure]:
-    """A figure for each codec; one that fails is told by its error. `tell` hears what is being measured."""
+    """Measure each codec, and report progress to `tell`. The figure of a codec that fails holds its error."""
     figures = []
     for number, codec in enumerate(params, 1):
         tell(f"measuring {label(codec)} ({number} of {len(params)})")
@@ -159,10 +158,10 @@ def measure(arrays: Sequence[Floats], params: Params, repeats: int = 3) -> Figur
     """Encode and decode every array `repeats` times as a store does; the least times count."""
     encoders = [KeyEncoder(str(i), x.size, x.dtype, shape=x.shape) for i, x in enumerate(arrays)]
     encoded, encode = _encode(arrays, encoders, params, LATE_ROUND)
-    decoded, decode = _decode(arrays, encoded)
+    decoded, decode = _decode(encoders, encoded)
     for repeat in range(1, repeats):
         encode = min(encode, _encode(arrays, encoders, params, LATE_ROUND + repeat)[1])
-        decode = min(decode, _decode(arrays, encoded)[1])
+        decode = min(decode, _decode(encoders, encoded)[1])
     error = _squares(out - x.reshape(-1) for out, x in zip(decoded, arrays, strict=True))
     sent, n = sum(chunk.nbytes for chunks in encoded for chunk in chunks), sum(x.size for x in arrays)
     return Figure(
@@ -186,7 +185,7 @@ def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Par
 
 
 def thresholds(arrays: Sequence[Floats]) -> tuple[float, float, float]:
-    """Of 2bit, as they suit single arrays: the least, that in the middle of all elements, and the largest."""
+    """Return the least, the median (over all elements) and the largest threshold that 2bit chooses for the arrays."""
     chosen = sorted((threshold, x.size) for x in arrays if (threshold := threshold_for(x.reshape(-1))))
     if not chosen:
         return 0.0, 0.0, 0.0
@@ -204,22 +203,13 @@ def _encode(
     return encoded, time.thread_time() - start
 
 
-def _decode(arrays: Sequence[Floats], encoded: Sequence[Sequence[EncodedChunk]]) -> tuple[list[Floats], float]:
-    outs = [np.full(x.size, 0, np.float32) for x in arrays]  # not zeros: that memory would come while decoding
+def _decode(encoders: Sequence[KeyEncoder], encoded: Sequence[Sequence[EncodedChunk]]) -> tuple[list[Floats], float]:
+    outs = [np.full(encoder.n, 0, np.float32) for encoder in encoders]  # np.zeros would map its pages while decoding
     start = time.thread_time()
-    for i, (out, chunks) in enumerate(zip(outs, encoded, strict=True)):
+    for out, encoder, chunks in zip(outs, encoders, encoded, strict=True):
         for chunk in chunks:
-            context = Context(str(i), chunk.n, chunk.index, chunk.offset, round=LATE_ROUND)
-            codec_named(chunk.codec).decode_add(chunk.payload, out[chunk.offset : chunk.offset + chunk.n], context)
+            chunk.add_to(out, encoder, round=LATE_ROUND)
     return outs, time.thread_time() - start
-
-
-def label(params: Params) -> str:
-    """Return the type and the parameters that are not the default: 'qsgd bits=8'."""
-    default: Any = type(params)()
-    changed = (f"{name}={getattr(params, name)}" for name in params.__struct_fields__
-             if getattr(params, name) != getattr(default, name))  # fmt: skip
-    return " ".join([params.type, *changed])
 
 
 def default_codecs() -> list[Params]:

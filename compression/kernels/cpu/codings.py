@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, words_of
+from kvstore.compression.kernels.codings import Bytes, Code, Coding, Counts, Levels, Words, fixed_bits, words_of
 from kvstore.compression.kernels.cpu.pointers import address_of, carray, jit, longs_at, uint32
 from kvstore.compression.kernels.huffman import MOST_LENGTH, MOST_SIZE, BrokenCodeError
 from kvstore.compression.kernels.huffman import canonical as canonical_python
@@ -51,7 +51,7 @@ def _put(out: int, at: int, word: np.uint64, count: int | np.int64, code: np.uin
 
 @jit
 def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
-    """With four counters of each symbol, so that equal neighbours do not wait for each other."""
+    """Count the symbols. Each has four counters, so that equal neighbours do not wait for each other."""
     first, second, third, fourth = counts
     full = len(symbols) // 4 * 4
     for i in range(0, full, 4):
@@ -65,7 +65,7 @@ def _count(symbols: NDArray[Any], counts: NDArray[np.int32]) -> None:
 
 @jit
 def _pairs(twos: NDArray[np.uint32], pairs: NDArray[np.uint8]) -> None:
-    """twos: two levels each, the first in the lower half."""
+    """Pack levels into nibbles. Each word of `twos` holds two levels, the first in its lower half."""
     for i in range(len(pairs)):
         first = uint32(uint32(twos[i] + uint32(MOST_SIZE)) & uint32(0xFFFF))
         second = uint32(uint32(uint32(twos[i] >> uint32(16)) + uint32(MOST_SIZE)) & uint32(0xFFFF))
@@ -97,7 +97,7 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
 
 @jit
 def _write(symbols: NDArray[Any], words: NDArray[np.uint64], at_once: int, out: int) -> Any:
-    """at_once: so many codewords, 1, 2 or 4, have 56 bits at most. Returns the number of bits."""
+    """Write the codewords and return the number of bits. `at_once` (1, 2 or 4) of them must fit into 56 bits."""
     low, eight, full = np.uint64(255), np.uint64(8), len(symbols) // 4 * 4
     at, word, count = 0, np.uint64(0), np.int64(0)
     for i in range(0, full, 4):
@@ -124,7 +124,7 @@ def _read(
     data: int, bits: int, head: int, heads: NDArray[np.uint32], starts: NDArray[np.uint64],
     order: NDArray[np.uint32], s: int, levels: NDArray[np.int16],
 ) -> Any:  # fmt: skip
-    """Whether the bits are exactly those of the levels. For the rest see `_lookup`."""
+    """Fill in the levels, and return whether they took exactly `bits` bits. The tables are those of `_lookup`."""
     place, i, m, rest = np.int64(0), 0, len(levels), np.uint64(64 - head)
     while i < m:
         if place > bits:
@@ -149,7 +149,7 @@ def _read(
 
 @jit
 def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
-    """Four codewords: the place behind them, and their bytes."""
+    """Read four codewords, and return the position behind them and their four bytes."""
     low, top, found = np.uint32(255), np.uint64(64 - MOST_LENGTH), uint32(0)
     word = _load(data, place)
     for i in range(4):
@@ -162,7 +162,7 @@ def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
 
 @jit
 def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], fours: NDArray[np.uint32]) -> Any:
-    """fours: four bytes each, by quarters, which are read side by side: none waits for another's codewords."""
+    """Read the four quarters into the rows of `fours` side by side, so that none waits for another's codewords."""
     p0, p1, p2, p3, last = 8 * ends[0], 8 * ends[1], 8 * ends[2], 8 * ends[3], 8 * ends[4]
     for i in range(fours.shape[1]):
         if max(max(p0, p1), max(p2, p3)) > last:
@@ -221,7 +221,7 @@ def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.u
     starts = (words[symbols] >> np.uint64(8)) << (np.uint64(64) - lengths)
     order = np.argsort(starts)
     starts, entries = starts[order], (symbols.astype(np.uint64) << np.uint64(8) | lengths)[order]
-    head = 1 + s.bit_length() if coding == Coding.FIXED else MOST_LENGTH
+    head = fixed_bits(s) if coding == Coding.FIXED else MOST_LENGTH
     nexts = np.arange(1 << head, dtype=np.uint64) << np.uint64(64 - head)
     found = np.maximum(np.searchsorted(starts, nexts, side="right") - 1, 0)
     size = entries[found] & np.uint64(255)

@@ -1,14 +1,14 @@
 """The QSGD operator in numba: same bits as `reference/qsgd`. Imported on first use only.
 
-A bucket's norm first, then blocks of 512 elements in a scratch that stays in the L1 cache: the random numbers, one
-branch-free loop over the elements, and for 4 bits a loop that packs.
+A bucket's norm first, then blocks of 512 elements in a scratch that stays in the L1 cache: the random numbers, and one
+branch-free loop over the elements.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from kvstore.compression.kernels.codings import Coding, Levels, encode
+from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.cpu.dense import max_bits, sum_lanes, sums_of_squares
 from kvstore.compression.kernels.cpu.philox import fill_dither
 from kvstore.compression.kernels.cpu.pointers import AHEAD, float32, jit, prefetch, read, uint8, uint32, write
@@ -21,19 +21,15 @@ _BLOCK = 512
 
 @jit
 def _quantise(
-    x: Floats, d: int, s: int, l2: bool, key: np.uint64, chunk: np.uint32, norms: Floats, levels: Levels, packed: Bytes,
-    bits: int,
-) -> int:  # fmt: skip
-    """bits: 0 writes int16 levels, 4 and 8 write packed codes. Returns the number of levels."""
+    x: Floats, d: int, s: int, l2: bool, key: np.uint64, chunk: np.uint32, norms: Floats, levels: Levels
+) -> int:
+    """Fill in norms and levels, and return the number of levels."""
     bit_norms, bit_x = norms.view(np.uint32), x.view(np.uint32)
     low, high = uint32(key), uint32(key >> np.uint64(32))
     words = np.empty(_BLOCK // 2 + 8, np.uint32)
     numbers = words.view(np.uint16)
-    codes = np.empty(_BLOCK + 8, np.uint8)
-    fours = codes.view(np.uint32)
     lanes = np.empty(LANES)
     top, step = float32(s), float32(65536)
-    sign = uint32(1 << max(bits - 1, 0))
     m = 0
     for bucket in range(len(norms)):
         first, stop = bucket * d, min(bucket * d + d, len(x))
@@ -50,34 +46,13 @@ def _quantise(
             skip = start & 7
             fill_dither(words, low, high, chunk, start >> 3, (size + skip + 7) >> 3)
             block, dither = x[start : start + size], numbers[skip : skip + size]
-            if bits == 0:
-                target = levels[m : m + size]
-                for i in range(size):
-                    a = min(abs(block[i]) / nu * top, top)
-                    below = np.int32(a)
-                    up = float32(dither[i]) < (a - float32(below)) * step
-                    level = np.int32(below + np.int32(up))
-                    target[i] = -level if block[i] < float32(0) else level
-            else:
-                spot = packed[m : m + size] if bits == 8 else codes[:size]
-                for i in range(size):
-                    a = min(abs(block[i]) / nu * top, top)
-                    below = np.int32(a)
-                    up = float32(dither[i]) < (a - float32(below)) * step
-                    level = uint32(below + np.int32(up))
-                    flag = sign if (block[i] < float32(0)) & (level > uint32(0)) else uint32(0)
-                    spot[i] = uint8(level | flag)
-                if bits == 4:
-                    codes[size] = 0
-                    pairs = packed[m // 2 : m // 2 + (size + 1) // 2].view(np.uint8)
-                    halves = len(pairs) // 2
-                    for j in range(halves):
-                        four = fours[j]
-                        two = uint32(uint32(four << uint32(4)) | uint32(four >> uint32(8)))
-                        pairs[2 * j] = uint8(two)
-                        pairs[2 * j + 1] = uint8(two >> uint32(16))
-                    if len(pairs) & 1:
-                        pairs[2 * halves] = uint8(codes[4 * halves] << 4 | codes[4 * halves + 1])
+            target = levels[m : m + size]
+            for i in range(size):
+                a = min(abs(block[i]) / nu * top, top)
+                below = np.int32(a)
+                up = float32(dither[i]) < (a - float32(below)) * step
+                level = np.int32(below + np.int32(up))
+                target[i] = -level if block[i] < float32(0) else level
             m += size
     return m
 
@@ -93,6 +68,8 @@ def _dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add:
             if not add:
                 target[:] = float32(0)
             continue
+        for line in range(0, min(d, _BLOCK), 16):
+            prefetch(out, bucket * d + d + line)
         values = levels[at : at + len(target)]
         at += len(target)
         if add:
@@ -148,27 +125,10 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
 
 
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:
-    levels = np.empty(x.size, np.int16)
-    norms, m = _run(x, d, s, l2, key, chunk, levels, np.empty(0, np.uint8), 0)
-    return norms, levels[:m]
-
-
-def quantise_fixed(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Bytes, int]:
-    bits = 1 + s.bit_length()
-    if bits not in (4, 8) or (bits == 4 and d % 2):
-        norms, levels = quantise(x, d, s, l2, key, chunk)
-        return norms, *encode(Coding.FIXED, levels, s)[1:]
-    packed = np.empty(x.size * bits // 8 + 1, np.uint8)
-    norms, m = _run(x, d, s, l2, key, chunk, np.empty(0, np.int16), packed, bits)
-    return norms, packed[: -(-m * bits // 8)], m * bits
-
-
-def _run(
-    x: Floats, d: int, s: int, l2: bool, key: int, chunk: int, levels: Levels, packed: Bytes, bits: int
-) -> tuple[Floats, int]:
-    x, norms = read(x, np.float32, x.size), np.empty(-(-x.size // d), np.float32)
+    norms, levels = np.empty(-(-x.size // d), np.float32), np.empty(x.size, np.int16)
     d = min(d, max(x.size, 1))
-    return norms, int(_quantise(x, d, s, l2, np.uint64(key), np.uint32(chunk), norms, levels, packed, bits))
+    m = _quantise(read(x, np.float32, x.size), d, s, l2, np.uint64(key), np.uint32(chunk), norms, levels)
+    return norms, levels[:m]
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 
 from kvstore.compression.codec import Array
 from kvstore.compression.conversions import empty_bytes, moved_to, on_host
-from kvstore.compression.kernels.codings import Coding, Levels, decode, encode
+from kvstore.compression.kernels.codings import Coding, Levels, decode
 from kvstore.compression.kernels.cuda.device import check, launch
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats
 
@@ -26,11 +26,6 @@ def quantise(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[
     launch("qsgd_levels", -(-n // 8), x, n, d, np.int32(s), norms, np.uint64(key), np.uint32(chunk), levels)
     host_norms, all_levels = on_host(norms), on_host(levels)
     return host_norms, all_levels[_held(host_norms, d, x.size)]
-
-
-def quantise_fixed(x: Array, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Bytes, int]:
-    norms, levels = quantise(x, d, s, l2, key, chunk)
-    return norms, *encode(Coding.FIXED, levels, s)[1:]
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Array, add: bool) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from kvstore.compression.kernels.codings import Coding, Levels, encode
+from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.philox import dither16
 from kvstore.compression.kernels.reference.dense import LANES, blocks_of, lane_sums
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats
@@ -38,12 +38,6 @@ def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple
             level = low.astype(np.int32) + up
             parts.append(np.where(x[start : start + d] < 0, -level, level).astype(np.int16))
     return norms, np.concatenate(parts) if parts else np.zeros(0, np.int16)
-
-
-def quantise_fixed(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Bytes, int]:
-    """`quantise` and the fixed coding in one pass: norms, bytes, bits."""
-    norms, levels = quantise(x, d, s, l2, key, chunk)
-    return norms, *encode(Coding.FIXED, levels, s)[1:]
 
 
 def dequantise(levels: Levels, norms: Floats, d: int, s: int, out: Floats, add: bool) -> None:
