@@ -29,12 +29,16 @@ NO_PLACE = "the job has all its workers; waiting to take the place of one that f
 
 @dataclass
 class Guest:
-    """`rank`: None while it has no place. `ended`: the last run whose end it told. `silence`: in seconds."""
+    """`rank`: None while it has no place. `ended`: the last run whose end it told. `silence`: in seconds.
+
+    `was_cut_off`: since its worker started, it has been silent for so long that connections end.
+    """
 
     orders: Orders
     rank: int | None = None
     ended: int = 0
     silence: float = 0.0
+    was_cut_off: bool = False
 
 
 class Guests:
@@ -63,6 +67,7 @@ class Guests:
         """Let a guest start its worker."""
         plan = self._plan
         assert plan is not None and guest.rank is not None
+        guest.was_cut_off = False
         resume = plan.env.get(ENVIRONMENT["resume"], "")
         guest.orders = Orders(
             run=next(self._runs), rank=guest.rank if guest.rank < plan.workers else None, resume=resume, text=text,
@@ -99,6 +104,7 @@ class Guests:
         """So much time has passed. While the launcher itself stood still it could hear nobody: that proves nothing."""
         for guest in self.by_node.values():
             guest.silence += min(seconds, self._dead_after / 4)
+            guest.was_cut_off |= guest.silence > self._dead_after / 2
 
     def _place(self, guest: Guest, plan: Plan) -> None:
         """Give a guest a free rank, or else that of a silent one. A gossip job takes any number of workers."""

@@ -228,7 +228,10 @@ class _Launch:
         took_part = state != State.JOINING or self.supervision.restarts < self.plan.restarts
         if told.code:
             replaceable = took_part and state != State.LEFT and not told.leaves
-            for action in self.supervision.failed_elsewhere(process, told.code, now, self._suspended(), replaceable):
+            actions = self.supervision.failed_elsewhere(
+                process, told.code, now, self._suspended(), replaceable=replaceable, was_cut_off=guest.was_cut_off
+            )
+            for action in actions:
                 if isinstance(action, Restart):  # the last action
                     guests.start(guest, f"{ended(process, told.code)}; starting another in its place")
                     return

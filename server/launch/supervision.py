@@ -38,6 +38,7 @@ from kvstore.terms import BEGIN_ANEW, Role
 
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that did not like its options or settings: another one would not either."""
+ALL_LOST = "all workers were lost"
 START = 30.0  # seconds that the scheduler gets to tell its address
 QUIET = 3.0
 """Seconds that workers may take to end after a failure or a signal before people are told who is waited for."""
@@ -145,7 +146,7 @@ class Supervision:
         early = self.phase is Phase.STARTING
         listening = not early and any(other.role is Role.SCHEDULER for other in self.alive)
         actions: list[Action] = []
-        gave_up = process.role is Role.SCHEDULER and self.phase is Phase.RUNNING and bool(self.lost_servers)
+        gave_up = process.role is Role.SCHEDULER and self._scheduler_gave_up()
         if self.phase not in (Phase.GRACE, Phase.OVER) and (code or early or gave_up):
             actions = self._judge(process, code, now, suspended, left)
         if listening and not self.again:
@@ -153,23 +154,47 @@ class Supervision:
             actions.insert(0, Exited(role=process.role, rank=process.rank, code=code, replaced=replaced))
         return actions + self.tick(now)
 
+    def _scheduler_gave_up(self) -> bool:
+        """Whether it has ended for lack of processes that it could not reach, before any worker was done."""
+        waited_for_guests = bool(self.plan.elsewhere and self.plan.servers) and self.plan.outlasts
+        return self._all_workers_lost() and (bool(self.lost_servers) or waited_for_guests)
+
+    def _all_workers_lost(self) -> bool:
+        return self.outcome is not None and set(self.outcome.values()) == {State.LOST}
+
     def failed_elsewhere(
-        self, process: Process, code: int, now: float, suspended: Sequence[Process] = (), replaceable: bool = True
+        self,
+        process: Process,
+        code: int,
+        now: float,
+        suspended: Sequence[Process] = (),
+        replaceable: bool = True,
+        was_cut_off: bool = False,
     ) -> list[Action]:
-        """A worker on another machine failed. By itself, that does not end the job: people may start another one."""
+        """A worker on another machine failed. By itself, that does not end the job: people may start another one.
+
+        A worker that `was_cut_off` uses up no restart: one outage may hit more workers than the job has restarts.
+        """
         actions: list[Action] = []
         if self.phase in (Phase.RUNNING, Phase.LEAVING):
             replaceable &= self.outcome is None
             if replaceable and self._halts_the_job(process, code, suspended):
                 return self._judge(process, code, now, suspended, left=False)
             text = f"{ended(process, code)} on its machine"
-            actions = self._outlast(process, text, code, now) if replaceable and self.restarts else [Say(text)]
+            if replaceable and was_cut_off and self.plan.restarts:
+                actions = [Say(f"{text}, whose link was silent; starting it again"), Restart(process)]
+            elif replaceable and self.restarts:
+                actions = self._outlast(process, text, code, now)
+            else:
+                actions = [Say(text)]
         return [Exited(role=process.role, rank=process.rank, code=code, replaced=Restart(process) in actions), *actions]
 
     def _judge(self, process: Process, code: int, now: float, suspended: Sequence[Process], left: bool) -> list[Action]:
         """A process failed: replace it, go on without it, or end the job."""
         early = self.phase is Phase.STARTING
         text = ended(process, code) + (" before the job had started" if early else "")
+        if not (code or early):  # the scheduler gave up
+            text = ALL_LOST
         if suspended and code > 0:
             text = f"{', '.join(map(str, suspended))} stood still, stopped by a signal; then {text}"
         elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
@@ -177,8 +202,8 @@ class Supervision:
         if (process.role, code) == (Role.SCHEDULER, BEGIN_ANEW):
             text = "a lost worker cannot be replaced"
         exit_code = STOPPED - code if code < 0 else code or 1
-        was_done = left or (process.role is Role.WORKER and self.outcome is not None)
-        if was_done and not self.lost_servers:  # nobody misses it
+        is_over = self.outcome is not None and not (self.lost_servers and self._all_workers_lost())
+        if left or (process.role is Role.WORKER and is_over):  # nobody misses it
             self.first_loss = self.first_loss or (text + " after it had left the job" * left, exit_code)
             return []
         halts = self._halts_the_job(process, code, suspended)
@@ -190,9 +215,9 @@ class Supervision:
             self.again, self.restarts = True, self.restarts - 1
             self._stop(text, exit_code, now, 0.0)
             return [Say(f"{text}; the whole job starts again")]
-        if self.plan.outlasts and process.role is Role.WORKER and not early:
+        if self.plan.outlasts and process.role is Role.WORKER and not early and not self.lost_servers:
             return self._outlast(process, text, exit_code, now)
-        self.advice = self._advice(process) if halts else ""
+        self.advice = self._advice(process, code) if halts else ""
         self._stop(text, exit_code, now, self.plan.grace + self.plan.notice * (process.role is Role.SCHEDULER))
         return []
 
@@ -207,10 +232,10 @@ class Supervision:
         served = any(other.role is Role.SERVER for other in self.alive)
         return process.role is Role.SCHEDULER and served and code not in (0, BEGIN_ANEW, WRONG_SETTINGS)
 
-    def _advice(self, process: Process) -> str:
+    def _advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
             return ""  # workers have all
-        if process.role is Role.SCHEDULER:
+        if process.role is Role.SCHEDULER and code:
             return ". With --restarts N, another one takes its place while rounds go on"
         if self.plan.snapshots:
             return ". With --restarts N, such a job goes on from its last snapshot by itself"
@@ -225,7 +250,8 @@ class Supervision:
             self._stop(f"{text}; fewer than {least} workers are left", exit_code, now, self.plan.grace)
             return []
         self.first_loss = self.first_loss or (text, exit_code)
-        return [Say(f"{text}; the others go on")] if others_train else []
+        sequel = "the others go on" if self.workers or self.guests else "waiting for workers on other machines"
+        return [Say(f"{text}; {sequel}")] if others_train else []
 
     def _replace(self, process: Process, text: str) -> list[Action]:
         self.restarts -= 1
@@ -294,8 +320,8 @@ class Supervision:
 
     def _end(self) -> None:
         self._enter(Phase.OVER)
-        if self.plan.elsewhere and self.outcome and State.LEFT not in self.outcome.values():
-            self.first_loss = self.first_loss or ("all workers were lost", 1)
+        if self.plan.elsewhere and self._all_workers_lost():
+            self.first_loss = self.first_loss or (ALL_LOST, 1)
         if self.first_loss and not self.verdict:
             self.verdict, self.exit_code = self.first_loss
 

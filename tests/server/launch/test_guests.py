@@ -70,3 +70,14 @@ def test_a_place_that_is_not_vacant_is_given_away_only_when_the_job_starts_again
     guests.open(PLAN)
     guests.hear("c", Attend())
     assert orders(guests)[2] == Orders(run=4, rank=1)
+
+
+def test_a_long_silence_is_remembered_until_the_worker_starts_again() -> None:
+    guests = arrived("ab")
+    for _ in range(10):
+        guests.tick(1.0)
+        guests.hear("b", Attend(run=2))
+    guest = guests.hear("a", Attend(run=1, code=1))
+    assert guest is not None and (guest.was_cut_off, guests.by_node["b"].was_cut_off) == (True, False)
+    guests.start(guest)
+    assert not guest.was_cut_off

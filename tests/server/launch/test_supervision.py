@@ -432,11 +432,28 @@ def test_nobody_is_replaced_in_a_job_that_is_over() -> None:
     assert supervision.exited(W0, 1, 1.0) == [report(W0, 1)]
 
 
-@pytest.mark.parametrize(("process", "code"), [(W1, 1), (SCHED, 0)])
-def test_a_job_starts_again_for_a_server_that_runs_but_cannot_be_reached(process: Process, code: int) -> None:
-    """A worker fails for lack of it, or the scheduler is cut off itself and ends when it has given up everybody."""
+def test_a_job_starts_again_for_a_server_that_runs_but_cannot_be_reached() -> None:
     supervision = running(restarts=1, snapshots="saved")
     supervision.lost_servers = [S0]
-    text = f"the scheduler could not reach server 0; then {ended(process, code)}; the whole job starts again"
-    assert supervision.exited(process, code, 40.0) == [Say(text)]
+    text = "the scheduler could not reach server 0; then worker 1 exited with code 1; the whole job starts again"
+    assert supervision.exited(W1, 1, 40.0) == [Say(text)]
     assert (supervision.again, supervision.restarts) == (True, 0)
+
+
+@pytest.mark.parametrize(("state", "again"), [("lost", True), ("left", False)])
+@pytest.mark.parametrize(("elsewhere", "lost_servers"), [(0, [S0]), (2, [])])
+def test_a_job_whose_scheduler_gave_up_starts_again_unless_it_was_done(
+    elsewhere: int, lost_servers: list[Process], state: str, again: bool
+) -> None:
+    supervision = running(restarts=1, snapshots="saved", elsewhere=elsewhere)
+    supervision.lost_servers, supervision.outcome = lost_servers, {0: "lost", 1: state}
+    supervision.exited(SCHED, 0, 40.0)
+    assert (supervision.again, supervision.exit_code) == (again, int(again))
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_an_outage_of_links_uses_up_no_restart(restarts: int) -> None:
+    supervision = running(restarts=restarts, elsewhere=2)
+    for worker in (W0, W1):
+        assert (Restart(worker) in supervision.failed_elsewhere(worker, 1, 40.0, was_cut_off=True)) == bool(restarts)
+    assert supervision.restarts == restarts
