@@ -182,7 +182,7 @@ def _port_or_off(context: click.Context, option: click.Parameter, value: str) ->
 @click.option("--snapshot-dir", metavar="DIR", help="The job writes its state there, while training goes on.")
 @click.option(
     "--snapshot-every", type=click.IntRange(1), metavar="N",
-    help="After how many rounds they do  [default: every 2 to 30 s, by the size of the model]",
+    help="Rounds from one snapshot to the next  [default: every 2 to 30 s, by the size of the model]",
 )  # fmt: skip
 @click.option("--resume", metavar="DIR", help="Go on from the last snapshot in DIR, and write the next ones there.")
 @click.option(

@@ -65,6 +65,8 @@ class Snapshots:
         """The round of this job for which this worker last announced a snapshot."""
         self._per_rank: dict[str, Callable[[], NDArray]] = {}
         self._replicated: dict[str, Callable[[], NDArray]] = {}
+        self._copied_bytes = 0
+        """How much this worker itself had to write for the last snapshot."""
         self._writes_own_file = False
         self._writing: Handle | None = None
         self._writers: list[threading.Thread] = []
@@ -141,6 +143,7 @@ class Snapshots:
                 key.encoder.forget_unsent()  # as its next push does
         arrays = {key.key: unsent for key in keys.values() if (unsent := unsent_arrays(key, False))}
         arrays |= {name: {VALUE: copy()} for name, copy in self._per_rank.items()}
+        self._copied_bytes = sum(array.nbytes for named in (model, *arrays.values()) for array in named.values())
         self._writes_own_file |= bool(arrays)  # even an empty one from then on: a missing file counts as lost
         snapshot = Snapshot(self._folder, number, short_name(self._machine.member.job), self._num_servers + 1)
 
@@ -178,7 +181,9 @@ class Snapshots:
         seconds = self._step_began - self._last_time
         if seconds >= LONGEST_INTERVAL:
             return True
-        return not busy and seconds >= SHORTEST_INTERVAL and seconds >= sum(key.nbytes for key in keys.values()) / 1e6
+        if busy or seconds < SHORTEST_INTERVAL:
+            return False
+        return seconds >= max(sum(key.nbytes for key in keys.values()), self._copied_bytes) / 1e6
 
 
 def _logging_failure(number: int, act: Callable[[], object]) -> None:

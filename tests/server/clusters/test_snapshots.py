@@ -113,22 +113,34 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     assert [writer._writing is None or writer._writing.done() for writer in snapshots] == [True] * 3
 
 
-@pytest.mark.parametrize(("megabytes", "seconds"), [(0.1, 2), (9.0, 9), (500.0, 30)])
+@pytest.mark.parametrize(
+    ("megabytes", "copied", "first", "seconds"), [(0.1, 0, 2, 2), (9, 0, 9, 9), (500, 0, 30, 30), (0.1, 7, 2, 7)]
+)
 def test_by_default_a_smaller_model_gets_snapshots_more_often(
-    megabytes: float, seconds: int, make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    megabytes: float,
+    copied: int,
+    first: int,
+    seconds: int,
+    make_cluster: MakeCluster,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster = make_cluster(workers=1, servers=1, snapshot_dir=str(tmp_path))
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    cluster.set_optimizer("sgd", learning_rate=1)
     (worker,) = cluster.workers
     key, announced = worker.keys["w"], []
     monkeypatch.setattr("kvstore.dist.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
     calls: Any = Calls(worker)
     snapshots = Snapshots(calls, cluster.config, cluster.simulator.machine(worker.name), 0)
-    keys: Any = {"w": key, "large": SimpleNamespace(nbytes=megabytes * 1e6 - key.nbytes, round=0)}
-    monkeypatch.setattr(snapshots, "_take", lambda *arguments: None)
+    monkeypatch.setattr(type(key), "nbytes", megabytes * 1e6)
+    finished = SimpleNamespace(start=lambda: None, is_alive=lambda: False)
+    monkeypatch.setattr("kvstore.dist.saving.snapshots.threading", SimpleNamespace(Thread=lambda **_: finished))
+    snapshots.keep("average", lambda: np.zeros(copied * 10**6, np.uint8), replicated=False)
     for second in range(61):  # a round takes one
-        snapshots.before_push([key], keys, {})
+        snapshots.before_push([key], worker.keys, {})
         if snapshots.due:
             announced.append(second)
         cluster.wait([worker.push("w", gradient(0, second))])
-    assert announced == list(range(seconds, 61, seconds))
+        cluster.simulator.run(1.0)
+    assert announced == list(range(first, 61, seconds))
