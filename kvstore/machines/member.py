@@ -245,7 +245,9 @@ class Member:
 
     def abort(self) -> list[Action]:
         """Tell the scheduler that this process ends because of an error, so that the others learn it at once."""
-        return [] if self.rank is None else [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1))]
+        if self.rank is None:
+            return []
+        return [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1, life=self.life))]
 
     def _registration(self) -> Register:
         return Register(

@@ -131,6 +131,7 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
     rank: Rank
     code: int
     replaced: bool = False
+    life: Count | None = None  # of a process that tells of itself: another may have its rank by now
 
 
 class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):

@@ -341,6 +341,8 @@ class Membership:
         live = [process for process in self.live if process.role is message.role]
         wished = [process for process in live if process.register.rank == message.rank]
         named = wished[-1:] or [process for process in live if process.rank == message.rank]
+        if message.life is not None and any(process.life > message.life for process in named):
+            return []  # the sender was taken for lost, and its successor lives
         known = self.gone.get((message.role, message.rank))
         if not named and message.replaced and known is not None:  # it told only that it fails
             self.gone[known.role, known.rank] = structs.replace(known, replaced=True)

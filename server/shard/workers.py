@@ -77,13 +77,17 @@ class Workers:
         return rank not in self.gone and self._successors[rank][1] == sender
 
     def check(self, sender: str, message: Message) -> None:
-        """Refuse messages about values of a worker that was taken for lost, once another has its place.
+        """Refuse messages about values of a worker that was taken for lost, where rounds have gone on without it.
 
         Raises:
             PeerLostError: the sender is such a worker.
         """
-        if not self._successors or not isinstance(message, Push | Pull | Assign | Declare | ReadState | WriteState):
+        if not self.min_workers or not isinstance(message, Push | Pull | Assign | Declare | ReadState | WriteState):
             return
+        gone = self.gone.get(message.rank)
+        if gone and gone.lost and not (isinstance(message, Declare) and message.life > gone.life):
+            text = f"worker {message.rank} was taken for lost, and rounds have gone on without it"
+            raise PeerLostError(text, role=Role.WORKER.value, rank=message.rank)
         life, successor = self._successors.get(message.rank, (0, sender))
         if sender != successor and not (isinstance(message, Declare) and message.life > life):
             text = f"worker {message.rank} was taken for lost, and another process has its place"

@@ -279,3 +279,25 @@ def test_newcomer_receives_compressed_values(make_cluster: MakeCluster) -> None:
     pulls = push_and_pull([first, newcomer])
     assert sums(cluster, pulls)[0] == sums(cluster, pulls)[1]
     assert pulls[0][1].mean() == pytest.approx(-(3.0 + 1.0 + 3.0), rel=0.05)
+
+
+def test_servers_refuse_a_worker_taken_for_lost_before_the_scheduler_can_tell_it(cluster: Any) -> None:
+    """Else they would acknowledge pushes that are in no sum."""
+    sums(cluster, push_and_pull(cluster.workers))
+    cluster.simulator.cut("worker-2", "scheduler")
+    assert sums(cluster, push_and_pull(cluster.workers[:2]), 2 * DEATH) == [{3.0}] * 2
+    with pytest.raises(PeerLostError, match="worker 2 was taken for lost, and rounds have gone on without it"):
+        cluster.wait([cluster.workers[2].push("w", np.ones(ELEMENTS, np.float32))])
+
+
+def test_a_replaced_worker_that_wakes_up_and_fails_does_not_take_its_successor_along(cluster: Any) -> None:
+    *others, lost = cluster.workers
+    cluster.simulator.stop(lost.name)
+    sums(cluster, push_and_pull(others), 2 * DEATH)
+    newcomer = join(cluster, lost)
+    newcomer.enter("w", lost)
+    cluster.simulator.resume(lost.name)
+    cluster.simulator.run(1.0)
+    cluster.simulator.call(lost.name, lambda machine: machine.member.abort())
+    cluster.simulator.run(1.0)
+    assert sums(cluster, push_and_pull([*others, newcomer])) == [{7.0}] * 3
