@@ -26,7 +26,7 @@ from kvstore.terms import Key
 
 
 class NDArray(np.ndarray[Any, Any]):
-    """A NumPy array with the names that MXNet gives to the way out of its own, and without single numbers."""
+    """A NumPy array with MXNet's methods, such as `asnumpy`. Indexing always gives an array, never a scalar."""
 
     def __getitem__(self, index: Any) -> Any:
         """Return an element as an array of shape (1,) that shares its memory, as MXNet does."""
@@ -125,7 +125,7 @@ def _scheduler(name: str, *positions: str) -> Callable[..., Scheduler]:
 
 
 class _Optimizers:
-    """`create(name, **params)`, and every name as a class would be called: `SGD(learning_rate=0.1)`."""
+    """Stands for `mx.optimizer`. `SGD(learning_rate=0.1)` means `create('SGD', learning_rate=0.1)`, and so on."""
 
     @staticmethod
     def create(name: str, lr_scheduler: Scheduler | None = None, **params: Any) -> OptimizerSpec:
@@ -146,7 +146,7 @@ def create(name: str = "local") -> KVStore:
 
 
 def cpu(device_id: int = 0) -> str:
-    """Return the name of a device, which `nd` takes and leaves aside."""
+    """Return the name of a device, which the functions of `nd` accept and ignore."""
     return f"cpu({device_id})"
 
 

@@ -18,6 +18,7 @@ Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=-1e9)]
 Frame: TypeAlias = bytes | bytearray | memoryview
 Rank: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**20)]
 Bound: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=2**31)]
+"""A count that may be -1 for none, such as a bound of staleness."""
 Shape: TypeAlias = Annotated[tuple[Count, ...], msgspec.Meta(max_length=32)]
 
 MAX_ENTRIES = 1024
@@ -46,7 +47,7 @@ class OnStale(StrEnum):
 
 @dataclass(frozen=True)
 class Limits:
-    """Largest sizes this process accepts. Bytes, except where a name says otherwise."""
+    """The largest sizes that this process accepts. `items` and `frames` are counts, and the others are bytes."""
 
     header: int = 4 << 20
     text: int = 1 << 20
@@ -71,7 +72,7 @@ class WorkerRequest(Tagged, frozen=True, kw_only=True):
 
 
 class PatientRequest(WorkerRequest, frozen=True, kw_only=True):
-    """One that may have to wait for other workers, up to `timeout` seconds."""
+    """A request that may have to wait for other workers, up to `timeout` seconds."""
 
     timeout: Seconds
 

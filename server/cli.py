@@ -326,6 +326,7 @@ def _read_token() -> str:
 
 
 def main() -> None:
+    # Fill standard streams that are closed (descriptors 0 to 2) with the null device.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass  # it was closed, as by `<&-`: what is opened next would take its place, and be lost to children
     os.close(descriptor)

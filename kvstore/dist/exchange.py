@@ -2,8 +2,10 @@
 
 Every round that a worker counts is pushed or void, also when the worker refuses a gradient, or fails while it encodes
 one. A push that has begun is completed, and Ctrl-C is raised after that (`machines/interrupts`). Where a push cannot be
-completed, the servers get the reason in place of the chunks that are missing. This example shows who is told of it. Two
-workers push key 'w', and rank 0 has NaN in round 7:
+completed, the servers get the reason in place of the chunks that are missing.
+
+Each pull says in `told` up to which round its worker needs no news of void rounds; `heard` is explained below. Say that
+two workers push key 'w', and rank 0 has NaN in round 7:
 
     rank 0                                            rank 1
     push 7: raises NonFiniteError, `heard` = 7        push 7: returns, it does not wait for the sum
@@ -13,7 +15,7 @@ workers push key 'w', and rank 0 has NaN in round 7:
                                                       pull: `told` = 8, gets the value of round 8
 
 Servers keep the reasons of void rounds, and answer a pull with that of the first one after `told` (`Updates.why_void`),
-so each rank is told of it once. `DistKey.pull_entry` reckons `told` for each pull from two numbers:
+so each rank is told of it once. `DistKey.pull_entry` reckons `told` as max(heard, min(asked, round - 1)):
 
 - `asked` is the round that the latest pull was for. Its answer told of every void round up to then. A pull of the same
   round again may follow one that failed for another reason, such as a deadline, so it asks for that round's error too.
@@ -177,6 +179,7 @@ def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
         if len(key.servers) > 1:
             raise _spread(key, codec.params.type)
         size = prepared.whole_bytes
+        # A frame may have 8 bytes for each element of a chunk, and the setting has to be a multiple of 64.
         if size > limit:
             raise ConfigError(
                 f"key {key.key!r}: encoded whole as {codec.params.type!r} it may take {size} bytes, a message takes "
@@ -208,8 +211,8 @@ class _BegunPush:
 class Rounds:
     """Starts pushes and pulls. Only one thread pushes at a time.
 
-    An exception may come anywhere in a push, also twice. So what has to be done then is written down first, in one
-    step, and doing it again does no harm.
+    An exception may come anywhere in a push, and another one while the first is handled. So a push first notes its
+    rounds in `_begun`, in one assignment. `make_up` voids what is missing of them, and calling it again does no harm.
     """
 
     def __init__(self, calls: Calls, trace: Trace | None) -> None:

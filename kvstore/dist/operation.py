@@ -31,7 +31,8 @@ class Operation:
     """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
 
     It belongs to the worker's thread from the first part that is handed over until it is done. So does the caller's
-    memory where pulled values go. The caller waits for its `handle`.
+    memory where pulled values go. The caller waits for its `handle`. `parts` counts the pushes, pulls and requests that
+    are not done yet.
     """
 
     what: str

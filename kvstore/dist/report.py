@@ -41,7 +41,7 @@ class Reporter:
     def _made(self, now: float) -> Report:
         keys, session, member = self._keys(), self._machine.session, self._machine.member
         # One worker tells of groups of keys for all: the lowest rank that is there.
-        speaks = all((Role.WORKER, rank) in member.gone for rank in range(member.rank or 0))
+        reports_groups = all((Role.WORKER, rank) in member.gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]
         sent: Counter[str] = Counter()
         for key in keys:
@@ -55,7 +55,7 @@ class Reporter:
             raw_pulled_bytes=sum(key.counters.pulls * key.nbytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
             only_zeros=bool(keys) and all(key.encoder.sent.only_zeros for key in keys), logged=self._logged.take(),
-            groups=_groups(keys) if speaks else [],
+            groups=_groups(keys) if reports_groups else [],
         )  # fmt: skip
 
 

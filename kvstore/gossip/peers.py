@@ -61,7 +61,7 @@ class _Probe(NamedTuple):
 class Probes:
     """Collects the speeds to other workers, from exchanges and from probes, until the next `RoundEnd` reports them.
 
-    `bytes` counts what the probes have sent.
+    A probe is a `Load` message full of zeros, timed until the peer answers `Loaded`. `bytes` counts what probes sent.
     """
 
     def __init__(self, peers: Peers) -> None:
@@ -98,5 +98,6 @@ class Probes:
                 self.unreachable(probe.rank)
 
     def take(self) -> list[Speed]:
+        """Return the speeds found since the last call, in bytes per second; 0 means unreachable."""
         found, self._found = self._found, {}
         return [Speed(rank, speed) for rank, speed in found.items()]

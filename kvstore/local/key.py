@@ -1,4 +1,8 @@
-"""What a local store keeps of one key, and what a push does to it."""
+"""What a local store keeps of one key, and what a push does to it.
+
+A push brings a list of arrays, usually one for each device; an array's index in it is its position. With compression
+each position is encoded and decoded as if it were a worker. `current(array)` makes the array's device the current one.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ from kvstore.values.state import (
 )
 
 MOST_POSITIONS = 4096
-"""Arrays of one key in one push."""
+"""`restore` refuses a file that names a higher position, since it makes an encoder for each."""
 
 
 class LocalKey:
@@ -93,12 +97,12 @@ class LocalKey:
             write_into(out, value, self.key)
         return None if outs else like(self.template, value)
 
-    # --- a push: `fit` checks and changes nothing, `reduce` sums, the others set the value ------------------------
+    # --- a push: `fit` checks and changes no value, `reduce` sums, the others set the value ------------------------
 
     def fit(
         self, arrays: Sequence[Any], policy: CompressionPolicy | None, on_device: bool
     ) -> tuple[Sequence[Any], Sequence[Prepared]]:
-        """Return the flat arrays, and how each is to be encoded; nothing of that where they are summed as they are.
+        """Return the flat arrays, and how each is to be encoded. The latter is empty if they are summed raw.
 
         Raises:
             NonFiniteError: one of them is to be compressed and holds NaN or infinity.
@@ -160,11 +164,11 @@ class LocalKey:
         if self.master.dtype != self.template.dtype:
             arrays[MASTER] = on_host(self.master).reshape(shape)
         arrays |= prefixed(OPTIMIZER, self.state or {})
-        unsent = [encoder.state() for encoder in self.encoders]
-        if any(RESIDUAL in state for state in unsent):
+        encoder_states = [encoder.state() for encoder in self.encoders]
+        if any(RESIDUAL in state for state in encoder_states):
             nothing = np.zeros(self.n, np.float32)
-            arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in unsent])
-        for position, state in enumerate(unsent):
+            arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in encoder_states])
+        for position, state in enumerate(encoder_states):
             arrays |= prefixed(f"{CODEC}{position}/", state)
         if self.increments is not None:
             arrays[f"{LOCAL_INCREMENTS}{self.contributors}"] = on_host(self.increments)

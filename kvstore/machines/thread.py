@@ -26,7 +26,7 @@ from kvstore.network.zmq import ZmqTransport
 
 log = logging.getLogger("kvstore")
 SAY_EVERY = 3.0
-"""Seconds between two looks for whom `create` waits; if that is news, a log line says it."""
+"""Every so many seconds `start` checks why it still waits, and logs the reason if that has changed."""
 CHECK_EVERY = 0.1  # seconds after which the thread checks again whether it has to stop
 HEAD_START = 0.3
 """Seconds in which a Ctrl-C of the job reaches workers on other machines, before they hear that this one is lost."""
@@ -50,8 +50,8 @@ class MachineThread(Generic[M]):
         self._tasks: deque[tuple[Task, OnFailure]] = deque()
         self._handover = threading.Lock()
         self._ended = True
-        """The thread takes no tasks. `Thread.is_alive` does not tell: after it, a thread that runs counts as ended if
-        Ctrl-C comes meanwhile (CPython 3.11 and 3.12)."""
+        """The thread takes no tasks. `Thread.is_alive` cannot be used for this: if Ctrl-C interrupts that call, a
+        running thread counts as ended from then on (CPython 3.11 and 3.12)."""
         self._settled = threading.Event()
         """Set when this process has joined or was refused, or when the thread has ended."""
         self._stop = threading.Event()

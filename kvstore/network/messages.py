@@ -218,7 +218,8 @@ class ValueEntry(Entry, frozen=True):
 class KeyEntry(Entry, frozen=True):
     """A key as one worker sees it at its `epoch`-th assignment, which follows `round` pushes of that worker.
 
-    The other fields are those of `DistKey`. Rank 0 alone decides the last three.
+    `DistKey` in `kvstore/dist/key.py` has the other fields. Rank 0 alone decides `on_one_server`, `first` and
+    `extrapolated`.
     """
 
     key: Key

@@ -13,7 +13,8 @@
 |                    | changes of its gradient (ef21); RANK is -1 for all ranks of a synchronous key together   |
 | 'codec/kept/COUNT' | in a local store: the same, of the first COUNT arrays of each push                       |
 
-All arrays of a key have as many elements as its value. Residuals and codec arrays belong to one worker each.
+Residuals and 'codec/NAME' belong to one worker each. A local store has them for each position in the list of pushed
+arrays: it concatenates the residuals, and names the others 'codec/POSITION/NAME'.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ def prefixed(prefix: str, arrays: Mapping[str, np.ndarray[Any, Any]]) -> Arrays:
 def joined(shape: tuple[int, ...], chunks: Sequence[tuple[int, Mapping[str, np.ndarray[Any, Any]]]]) -> Arrays:
     """Return the arrays of a key from those of its chunks, each with the number of its first element.
 
-    What a chunk has not been updated with yet is zero, as it starts; a master that it lacks is the value itself.
+    Where a chunk lacks an array that others have, its part is zero; where it lacks the master, its value stands in.
+    Value and master get the key's shape, and all other arrays stay flat.
     """
     joint: Arrays = {}
     for start, arrays in chunks:

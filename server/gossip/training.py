@@ -4,6 +4,9 @@ One round is under way at a time. It begins when `advance` sends each training w
 when all have answered with `RoundEnd`, or at its deadline. The reports of each pair are compared then. If only one side
 has averaged, its next `Round` or `Gather` tells it to undo that, so the mean of all models stays as it was. A worker
 that reports too late is told the same, because its peer has undone its half already.
+
+A worker that misses the deadline is `SUSPECT`, and gets no peer until it has reported. `worker.told` is the `Round`
+that a worker has yet to answer, or None.
 """
 
 from __future__ import annotations
@@ -137,9 +140,11 @@ class Training:
         return self._repeat_round(worker, now) + self._answer(self.gathering.repeat(worker.rank))
 
     def _repeat_round(self, worker: Worker, now: float) -> list[Send]:
+        """Send an unanswered `Round` again after two heartbeats, without a peer if that round is over."""
         if worker.told is None:
+            # A worker that sat out the last round of the job still has to hear of it. `rounds` is 0 without a limit.
             missed = worker.phase is Phase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
-            return [self._tell(worker, now)] if missed else []  # the last round of the job
+            return [self._tell(worker, now)] if missed else []
         if now - worker.told_at < 2 * self._config.heartbeat:
             return []
         if worker.rank in self.waiting:
@@ -165,6 +170,7 @@ class Training:
         self._begun, self._deadline = now, now + seconds
 
     def _conclude(self, now: float) -> None:
+        """End the round: suspect the silent workers, take in the reports, and have one-sided exchanges undone."""
         for rank in self.waiting:
             if self._workers[rank].phase is Phase.TRAINING:
                 self._workers[rank].phase = Phase.SUSPECT
@@ -177,13 +183,14 @@ class Training:
         self.distance = fmean(distances) if distances else self.distance
         outcomes = {rank: end.outcome for rank, end in self._ends.items()}
         for pair in self.plan.pairs:
-            told = [outcomes.get(rank) for rank in pair]
-            self._failed += Outcome.FAILED in told and Outcome.IDLE not in told
-            if told.count(Outcome.DONE) == 1:  # if the peer reports DONE late, `end_round` has it undone too
+            of_pair = [outcomes.get(rank) for rank in pair]
+            self._failed += Outcome.FAILED in of_pair and Outcome.IDLE not in of_pair
+            if of_pair.count(Outcome.DONE) == 1:  # if the peer reports DONE late, `end_round` has it undone too
                 self._asymmetric += 1
-                self._workers[pair[told.index(Outcome.DONE)]].undo = True
+                self._workers[pair[of_pair.index(Outcome.DONE)]].undo = True
 
     def _begin(self, now: float) -> list[Send]:
+        """Pair the training workers and tell them of the next round, if one can begin."""
         members = self._workers.among(Phase.TRAINING)
         if not members or not self.schema or 0 < self.settings.rounds <= self.round:
             return []
@@ -197,6 +204,7 @@ class Training:
         return [self._tell(worker, now, peers.get(worker.rank), plan.probes.get(worker.rank)) for worker in members]
 
     def _tell(self, worker: Worker, now: float, peer: int | None = None, probe: int | None = None) -> Send:
+        """Return a worker's `Round`. It is to exchange with rank `peer`, and to measure its speed to rank `probe`."""
         known = self._workers
         worker.told = Round(
             round=self.round, timeout=self.timeout, undo=worker.undo,

@@ -39,7 +39,7 @@ _SCALES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 
 @dataclass(frozen=True)
 class Figure:
-    """One codec over all arrays. `nmse` is |decoded - x|^2 / |x|^2 of the first push.
+    """One codec over all arrays. `nmse` is |decoded - x|^2 / |x|^2 of the first push, and `bits` is per element.
 
     Seconds are the calling thread's own, which other processes disturb little.
 
@@ -175,6 +175,7 @@ def _squares(arrays: Iterable[Floats]) -> float:
 
 
 def _unfit(arrays: Sequence[Floats], encoders: Sequence[KeyEncoder], params: Params) -> str:
+    """Return advice if a codec with a threshold lets unusually many or few elements through, and else no text."""
     codec, share = make_codec(params), share_of(encoder.sent for encoder in encoders)
     if not isinstance(codec, Scaled) or codec.masks_momentum:  # these send a share that was asked for
         return ""
@@ -229,18 +230,18 @@ def verdict(figures: Sequence[Figure], bandwidth: float) -> str:
     """Say whether compression pays, which codec pays most, and which does among those that lose little."""
     raw = next(figure for figure in figures if figure.name == "none").round_seconds(bandwidth)
     ordered = best_first(figures, bandwidth)
-    best, close = ordered[0], next(figure for figure in ordered if figure.usable and figure.nmse <= ACCURATE)
-    share, careful = (figure.round_seconds(bandwidth) / raw for figure in (best, close))
+    best, accurate = ordered[0], next(figure for figure in ordered if figure.usable and figure.nmse <= ACCURATE)
+    share, accurate_share = (figure.round_seconds(bandwidth) / raw for figure in (best, accurate))
     if share > PAYS:
         return (
             f"Compression does not pay at this bandwidth: a raw round takes {raw * 1e3:.1f} ms, the best codec's "
             f"{best.round_seconds(bandwidth) * 1e3:.1f} ms."
         )
     text = f"Compression pays at this bandwidth: {best.name} takes {share:.0%} of the raw round's {raw * 1e3:.1f} ms"
-    if close is best:
+    if accurate is best:
         return f"{text}."
-    best_close = f"{close.name} takes {careful:.0%}" if careful <= PAYS else "no codec pays"
-    return f"{text}; of those with an NMSE up to {ACCURATE}, {best_close}."
+    of_accurate = f"{accurate.name} takes {accurate_share:.0%}" if accurate_share <= PAYS else "no codec pays"
+    return f"{text}; of those with an NMSE up to {ACCURATE}, {of_accurate}."
 
 
 def print_bench(figures: Sequence[Figure], bandwidth: float, asked: str) -> None:

@@ -35,8 +35,12 @@ class Traffic(msgspec.Struct, frozen=True):
 
 
 class View(msgspec.Struct, frozen=True):
-    """A job as it is now. `pace`: rounds a minute. `lost`: the share of their time that workers lose to communication,
-    None while that is not known. `codecs`: by the bytes that were sent with them."""
+    """A job as it is now.
+
+    `pace` is in rounds a minute. `lost` is the share of their time that workers lose to communication, or None while
+    that is not known. `expected` is the number of workers that the job should have. `codecs` begins with the one that
+    sent the most bytes. `groups` has figures for groups of keys, which one worker reports for all.
+    """
 
     job: str
     seconds: float

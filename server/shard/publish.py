@@ -42,6 +42,7 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
     """Return the answer to a pull: what the worker lacks where that is known, else the raw value."""
     if asked.held == chunk.version:
         return ValueEntry(asked, chunk.version), b""
+    # A worker that keeps no copy has `held` -1. A difference with `base` 0 is the whole value, and fits every copy.
     if chunk.difference is not None and asked.held >= 0 and chunk.difference.base in (0, asked.held):
         codec, meta, frame, base = chunk.difference
         return ValueEntry(asked, chunk.version, codec, meta, base), frame
@@ -50,7 +51,7 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
 
 @np.errstate(all="ignore")  # what is not finite travels raw
 def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) -> None:
-    """Give the chunk its next value, raw without a codec, and where that is smaller or the only way.
+    """Give the chunk its next value. It travels raw if there is no codec, or if the codec cannot make it smaller.
 
     `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
     """

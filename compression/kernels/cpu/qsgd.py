@@ -1,7 +1,10 @@
 """The QSGD operator in numba: same bits as `reference/qsgd`. Imported on first use only.
 
-A bucket's norm first, then blocks of 512 elements in a scratch that stays in the L1 cache: the random numbers, and one
-branch-free loop over the elements.
+A bucket has `d` elements and the norm `nu`. Each element becomes a level from `-s` to `s`, rounded up or down at
+random; `key` and `chunk` seed the random numbers. Buckets of norm 0 have no levels.
+
+After a bucket's norm is known, it is worked through in blocks of 512 elements. A block's random numbers are drawn into
+a buffer that stays in the L1 cache, and one loop without branches makes its levels.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ def _quantise(
     numbers = words.view(np.uint16)
     lanes = np.empty(LANES)
     top, step = float32(s), float32(65536)
-    m = 0
+    written = 0
     for bucket in range(len(norms)):
         first, stop = bucket * d, min(bucket * d + d, len(x))
         if l2:
@@ -43,18 +46,19 @@ def _quantise(
             continue
         for start in range(first, stop, _BLOCK):
             size = min(_BLOCK, stop - start)
+            # Random numbers come in groups of eight, and a block may begin inside a group.
             skip = start & 7
             fill_dither(words, low, high, chunk, start >> 3, (size + skip + 7) >> 3)
             block, dither = x[start : start + size], numbers[skip : skip + size]
-            target = levels[m : m + size]
+            target = levels[written : written + size]
             for i in range(size):
                 a = min(abs(block[i]) / nu * top, top)
                 below = np.int32(a)
                 up = float32(dither[i]) < (a - float32(below)) * step
                 level = np.int32(below + np.int32(up))
                 target[i] = -level if block[i] < float32(0) else level
-            m += size
-    return m
+            written += size
+    return written
 
 
 @jit
@@ -85,7 +89,8 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
     # level / s without a division: 16 bits of 1 / s times 7 bits of the level are exact, so the sum is rounded once
     s, scale = (1 << (bits - 1)) - 1, 1 << (18 if bits == 4 else 22)
     near = np.float64((2 * scale + s) // (2 * s)) / np.float64(scale)
-    most, least = float32(near), float32(1 / np.float64(s) - near)
+    # These two add up to 1 / s.
+    coarse, rest = float32(near), float32(1 / np.float64(s) - near)
     fours = np.empty(_BLOCK // 4, np.uint32)
     codes = fours.view(np.uint8)
     at = 0
@@ -103,9 +108,9 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
                 prefetch(out, line)
             # level + 128 in a byte each: bytes to floats is what the compiler vectorises
             if bits == 4:
-                twos = data[at // 2 : at // 2 + (size + 1) // 2]
-                for j in range(len(twos)):
-                    high, low = uint32(twos[j] >> 4), uint32(twos[j] & 15)
+                packed = data[at // 2 : at // 2 + (size + 1) // 2]
+                for j in range(len(packed)):
+                    high, low = uint32(packed[j] >> 4), uint32(packed[j] & 15)
                     codes[2 * j] = uint8(uint32(128) + high if high < uint32(8) else uint32(136) - high)
                     codes[2 * j + 1] = uint8(uint32(128) + low if low < uint32(8) else uint32(136) - low)
             else:
@@ -116,11 +121,11 @@ def _decode_fixed(data: Bytes, norms: Floats, d: int, bits: int, out: Floats, ad
             if add:
                 for i in range(size):
                     part = float32(codes[i]) - float32(128)
-                    target[i] += nu * (part * most + part * least)
+                    target[i] += nu * (part * coarse + part * rest)
             else:
                 for i in range(size):
                     part = float32(codes[i]) - float32(128)
-                    target[i] = nu * (part * most + part * least)
+                    target[i] = nu * (part * coarse + part * rest)
             at += size
 
 

@@ -1,7 +1,7 @@
 """The kernels on CUDA devices: same names and same bits as `reference`.
 
-Each file launches what stands in the text (`.cu`) of the same name. Here is how texts are compiled, which needs neither
-CuPy nor a device.
+Each file launches what stands in the text (`.cu`) of the same name. Only `sparse` has none, since it runs the reference
+on CuPy arrays. This file has the sources and options for the compiler, and needs neither CuPy nor a device.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""The kernels of `reference/dense` on a CUDA device, launched from `cuda/dense.cu`.
+"""Launches the CUDA kernels of `dense.cu`. Each function computes what its namesake in `reference/dense.py` describes.
 
-Sums of a bucket take three launches (lanes, fold, bits), since no thread waits for another: the text then also runs on
-a CPU, where the tests compare it with the reference.
+`launch` takes a kernel's name, the number of pieces of work, and the kernel's arguments. `check` returns its array if
+type and size are right. A block or bucket is a stretch of elements that are scaled together.
+
+No thread waits for another, so that the tests can run the CUDA source on a CPU and compare it with the reference. That
+is why `encode_signs` takes three launches. The first makes `LANES` partial sums for each bucket and sign, the second
+adds them up to means, and the third writes the bits.
 """
 
 from __future__ import annotations
@@ -40,6 +44,7 @@ def encode_floats(x: Array, scales: Array, block: int, kind: Format, codes: Arra
 def decode_floats_add(codes: Array, scales: Array, block: int, kind: Format, out: Array) -> None:
     n = out.size
     arrays = check(codes, kind.dtype.type, n), *_scaled(n, scales, block)
+    # Decoding needs only the first three fields of the format: its bytes, mantissa bits and exponent bias.
     launch("decode_floats_add", n, *arrays, *map(np.int32, kind[:3]), check(out, np.float32, n))
 
 
@@ -59,6 +64,7 @@ def encode_signs(x: Array, residual: Array, bucket: int, means: int, scales: Arr
     check(residual, np.float32, n)
     check(scales, np.float32, buckets * means)
     check(bits, np.uint8, blocks_of(n, 8))
+    # Each lane has a float32 sum for either sign, and each bucket counts its elements that are not negative.
     lanes, counts = empty_bytes(8 * LANES * buckets, x).view(np.float32), empty_bytes(4 * buckets, x).view(np.uint32)
     counts.fill(0)
     launch("sign_lanes", buckets * LANES, x, residual, n, bucket, lanes, counts)
