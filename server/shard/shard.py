@@ -93,6 +93,8 @@ class Shard:
             case messages.Declare():
                 if self.workers.replace(message.rank, message.life, sender):
                     self._after_loss()
+                    if message.rank == 0:
+                        self._forget_undefined_epochs()
                 self._serve(sender, message, now, partial(self._declare, sender, message))
             case messages.SetOptimizer():
                 self._serve(sender, message, now, partial(self._set_optimizer, sender, message))
@@ -291,6 +293,14 @@ class Shard:
                 self._definitions[entry.key] = entry
                 self.workers.add_key(entry.key)
         self._changed = True
+
+    def _forget_undefined_epochs(self) -> None:
+        """Do not count a broadcast in which rank 0 died: that of its successor would be taken for a repeat of it."""
+        for key in self.stored.keys() & self._definitions.keys():
+            stored = self.stored[key]
+            stored.latest_epoch = min(stored.latest_epoch, self._definitions[key].epoch)
+            for chunk in stored.chunks.values():
+                chunk.epoch = min(chunk.epoch, stored.latest_epoch)
 
     def _is_undefined(self, entry: KeyEntry) -> bool:
         return entry.key not in self._definitions or self._definitions[entry.key].epoch < entry.epoch

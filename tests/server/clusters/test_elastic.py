@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.dist.assign import assignments
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Exited
 from kvstore.server.scheduler.membership import LINGER
@@ -101,6 +102,23 @@ def test_newcomer_counts_on_a_server_that_gets_its_first_chunk_later(make_cluste
     pulls = push_and_pull([first])
     cluster.simulator.run(1.0)
     assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{3.0}] * 2
+
+
+def test_newcomer_broadcasts_after_rank_0_died_between_values_and_definition(make_cluster: MakeCluster) -> None:
+    """Servers took its values for a repeat, acknowledged them, and kept the old ones."""
+    cluster = make_cluster(workers=2, servers=2, min_workers=1)
+    cluster.init("w", np.zeros(ELEMENTS, np.float32))
+    lost = cluster.workers[0]
+    for _ in range(10):  # its messages get higher numbers than the newcomer's
+        sums(cluster, push_and_pull(cluster.workers))
+    lost.keys["w"].epoch = 2
+    cluster.wait([lost.submit("value", list(assignments([(lost.keys["w"], np.ones(ELEMENTS, np.float32))], 1024)))])
+    cluster.simulator.kill(lost.name)
+    cluster.simulator.run(DEATH)
+    newcomer = cluster.workers[0] = join(cluster, lost)
+    newcomer.enter("w", lost)
+    cluster.init("w", np.full(ELEMENTS, 7, np.float32), epoch=2)
+    assert [set(value) for value in cluster.pull_all("w")] == [{7.0}] * 2
 
 
 def test_newcomer_enters_at_one_round_on_all_servers(cluster: Any) -> None:
