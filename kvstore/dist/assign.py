@@ -23,12 +23,13 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey, listed
-from kvstore.dist.operation import UNTIL_DEADLINE, Request
+from kvstore.dist.operation import UNTIL_DEADLINE, Answer, Request
 from kvstore.dist.settings import to_all_servers
+from kvstore.errors import PeerLostError
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import Assign, AssignEntry, Declare
 from kvstore.network.wire import batched
-from kvstore.terms import MAX_ENTRIES, Frame
+from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
 from kvstore.values.chunks import Placement
 from kvstore.values.dtypes import NDArray, as_bytes_view
@@ -82,11 +83,13 @@ class Assigner:
             key.first = self._placement.place(key.key, key.held_together)
         what = f"value of {listed(keys)}"
         self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
-        self._calls.run(what, declarations(keys, self._life, defines=True))
+        self._tell_servers(what, keys, defines=True)
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
         """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
-        answers = self._calls.run(f"rank 0's value of {listed(keys)}", declarations(keys, self._life, enters=enters))
+        for key in keys:
+            key.first = self._placement.first.get(key.key, 0)
+        answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -97,6 +100,19 @@ class Assigner:
                 key.epoch = max(key.epoch, entry.definition.epoch)
                 if entry.earlier is not None:
                     key.encoder.earlier = entry.earlier
+
+    def _tell_servers(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
+        """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
+        lost: set[str] = set()
+        while True:
+            requests = [request for request in declarations(keys, self._life, **flags) if request.to not in lost]
+            try:
+                return self._calls.run(what, requests)
+            except PeerLostError as error:
+                needed = any(key.epoch == 1 or error.rank in key.servers for key in keys)
+                if needed or error.role != Role.SERVER or error.rank is None or server_address(error.rank) in lost:
+                    raise
+                lost.add(server_address(error.rank))
 
 
 def assignments(values: Iterable[tuple[DistKey, NDArray]], message_bytes: int) -> Iterator[Request]:

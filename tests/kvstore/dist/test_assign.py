@@ -12,7 +12,7 @@ from kvstore.dist.assign import assignments, declarations
 from kvstore.dist.key import DistKey
 from kvstore.dist.operation import UNTIL_DEADLINE, Request
 from kvstore.dist.store import DistStore
-from kvstore.errors import ArrayError
+from kvstore.errors import ArrayError, PeerLostError
 from kvstore.network.messages import Assign, AssignEntry, Declare, KeyEntry
 from kvstore.values.arrays import Template
 
@@ -144,3 +144,13 @@ def test_a_key_keeps_its_place_when_its_init_is_repeated_or_it_is_overwritten(ma
     job.parallel(lambda store: store.broadcast("w", np.arange(500, dtype=np.float32)))
     assert [store._keys["w"].first for store in job.stores] == [before, before] == [1, 1]
     np.testing.assert_array_equal(second.pull("w"), np.arange(500, dtype=np.float32))
+
+
+def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> None:
+    job = make_job(2, 2)
+    job.parallel(lambda store: store.init({"on 0": flat(3), "on 1": flat(2)}))
+    lost = PeerLostError("server 0 was lost", role="server", rank=0)
+    for thread in (store._thread for store in job.stores):
+        thread.post(lambda now, session=thread.machine.session: session.fail_server(0, lost) or [], lambda error: None)
+    assert job.parallel(lambda store: store.broadcast("on 1", np.full(2, 5 + store.rank)).tolist()) == [[5, 5]] * 2
+    assert all(isinstance(error, PeerLostError) for error in job.errors(lambda store: store.broadcast("on 0", flat(3))))
