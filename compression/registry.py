@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache
 from types import MappingProxyType
 from typing import Literal, cast
@@ -180,8 +181,11 @@ def parse_pull(given: object) -> Params | Literal["none"]:
 
 def allowed_for_pulls() -> str:
     """Say what the parameter `pull` may be: the codecs that suit pulls with their default parameters."""
-    codecs = [codec for codec in map(codec_named, _CODECS) if codec.suits_pulls]
-    *names, last = (f"{codec.params.type} {codec.pull_condition}".strip() for codec in codecs)
+    codecs = []
+    for name in list(_CODECS):
+        with suppress(ImportError):  # a third party's codec that is not used need not be installed
+            codecs.append(codec_named(name))
+    *names, last = (f"{codec.params.type} {codec.pull_condition}".strip() for codec in codecs if codec.suits_pulls)
     return f"none, auto, {', '.join(names)} or {last}"
 
 

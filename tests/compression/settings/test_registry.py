@@ -192,6 +192,12 @@ def test_a_new_codec_that_suits_pulls_is_offered_for_them(noisy: None, monkeypat
         parse_params({"type": "2bit", "pull": "topk"})
 
 
+def test_a_codec_that_cannot_be_imported_does_not_hide_a_wrong_pull(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(registry._CODECS, "absent", "absent_module:Absent")
+    with pytest.raises(ParameterError, match="topk relies"):
+        parse_params({"type": "2bit", "pull": "topk"})
+
+
 def test_auto_is_two_bits_in_both_directions() -> None:
     two_bits = EdenParams(bits=2)
     assert parse_params({"type": "auto"}) == EdenParams(bits=2, pull=two_bits)
