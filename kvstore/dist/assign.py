@@ -25,9 +25,9 @@ from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey, listed
 from kvstore.dist.operation import UNTIL_DEADLINE, Answer, Request
 from kvstore.dist.settings import to_all_servers
-from kvstore.errors import PeerLostError
+from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.machines.machine import server_address
-from kvstore.network.messages import Assign, AssignEntry, Declare
+from kvstore.network.messages import AskStatus, Assign, AssignEntry, Declare
 from kvstore.network.wire import batched
 from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
@@ -89,7 +89,7 @@ class Assigner:
         """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
-        answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
+        answers = self._wait_for_values(keys, enters)
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -100,6 +100,20 @@ class Assigner:
                 key.epoch = max(key.epoch, entry.definition.epoch)
                 if entry.earlier is not None:
                     key.encoder.earlier = entry.earlier
+
+    def _wait_for_values(self, keys: Sequence[DistKey], enters: bool) -> list[Answer]:
+        """Declare keys, and again after a timeout during which chunks came: a large model takes long on a slow link."""
+        what, arrived = f"rank 0's value of {listed(keys)}", 0
+        while True:
+            try:
+                return self._tell_servers(what, keys, enters=enters)
+            except OperationTimeoutError as error:
+                if error.key is None:  # a server did not answer at all
+                    raise
+                statuses = self._calls.run(what, to_all_servers(keys[0].num_servers, AskStatus(sequence=0)))
+                before, arrived = arrived, sum(status.totals["arriving_chunks"] for status, _ in statuses)
+                if arrived == before:
+                    raise
 
     def _tell_servers(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
         """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""

@@ -178,6 +178,7 @@ class ServerMachine(MemberMachine):
             **sums,
             "sent_share": sum(key["sent_share"] * key["raw_bytes"] for key in keys) / max(sums["raw_bytes"], 1),
             "rounds": max((key["rounds"] for key in keys), default=0),
+            "arriving_chunks": self.shard.arriving_chunks,
             "dropped_pushes": self.shard.staleness.dropped,
             "scaled_pushes": self.shard.staleness.scaled,
         }

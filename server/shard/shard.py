@@ -302,12 +302,19 @@ class Shard:
             for chunk in stored.chunks.values():
                 chunk.epoch = min(chunk.epoch, stored.latest_epoch)
 
+    @property
+    def arriving_chunks(self) -> int:
+        """How many chunks are here of values that rank 0 is still sending."""
+        epochs = {key: definition.epoch for key, definition in self._definitions.items()}
+        chunks = (chunk for stored in self.stored.values() for chunk in stored.chunks.values())
+        return sum(chunk.epoch > epochs.get(chunk.key, 0) for chunk in chunks)
+
     def _is_undefined(self, entry: KeyEntry) -> bool:
         return entry.key not in self._definitions or self._definitions[entry.key].epoch < entry.epoch
 
     def _late_declaration(self, message: messages.Declare) -> KVStoreError:
         keys = [entry.key for entry in message.entries if self._is_undefined(entry)]
-        text = f"rank 0 has not called init or broadcast for {len(keys)} keys, first {keys[0]!r}"
+        text = f"rank 0 has not completed init or broadcast for {len(keys)} keys, first {keys[0]!r}"
         return OperationTimeoutError(text, key=keys[0])
 
     def _declare_key(self, message: messages.Declare, entry: KeyEntry) -> DeclaredEntry:

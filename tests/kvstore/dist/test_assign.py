@@ -154,3 +154,10 @@ def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> No
         thread.post(lambda now, session=thread.machine.session: session.fail_server(0, lost) or [], lambda error: None)
     assert job.parallel(lambda store: store.broadcast("on 1", np.full(2, 5 + store.rank)).tolist()) == [[5, 5]] * 2
     assert all(isinstance(error, PeerLostError) for error in job.errors(lambda store: store.broadcast("on 0", flat(3))))
+
+
+def test_ranks_wait_beyond_the_timeout_while_the_value_of_rank_0_is_arriving(make_job: MakeJob) -> None:
+    """1 MB at 0.3 MB/s, which takes more than two timeouts."""
+    job = make_job(2, 2, timeout=1.5, rate_limit=0.3, chunk_elements=1024, message_bytes=4096)
+    job.parallel(lambda store: store.init({"large": flat(250_000), "small": flat(3) + store.rank}))
+    np.testing.assert_array_equal(job.stores[1].pull("small"), flat(3))

@@ -62,6 +62,7 @@ def test_status_tells_totals_and_keys(make_cluster: MakeCluster) -> None:
         "pulled_bytes": 800,
         "sent_share": 1.0,
         "rounds": 1,
+        "arriving_chunks": 0,
         "dropped_pushes": 0,
         "scaled_pushes": 0,
     }
