@@ -104,7 +104,7 @@ def create(name: StoreName = "local", *, average: bool = False, **settings: Any)
 def create(name: str, *, average: bool = False, **settings: Any) -> KVStore: ...
 @public
 def create(name: str = "local", *, average: bool = False, **settings: Any) -> BaseStore:
-    """Make a store. A `dist_*` store joins the job and returns when the job is complete::
+    """Make a store. A `dist_*` store joins the job and returns once all its processes have joined::
 
         kv = kvstore.create("dist_sync")        # started by: kvstore-server launch -n 2 -- python train.py
 
@@ -156,7 +156,7 @@ def store_name(name: str) -> str:
 
 @contextlib.contextmanager
 def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config]:
-    """The settings with which this process joins its job. Where no scheduler is named, torchrun or Slurm may tell."""
+    """Yield the settings for joining the job. If they name no scheduler, set the job up under torchrun or Slurm."""
     with contextlib.ExitStack() as stack:
         if not (settings.get("root_uri") or os.environ.get(ENVIRONMENT["root_uri"])):
             from kvstore.launchers.beside import launched_job
@@ -175,8 +175,8 @@ def joined(name: str) -> KVStore | None:
     """Return the store with servers of this name that this process has open, if any: it can join its job only once."""
     store = _JOINED.get(store_name(name))
     if store is not None:
-        with contextlib.suppress(ClosedError):  # or inherited through fork
-            store.num_dead_node()
+        with contextlib.suppress(ClosedError):
+            store.num_dead_node()  # raises if the store is closed, or was inherited through fork
             return store
     return None
 

@@ -20,7 +20,7 @@ log = logging.getLogger("kvstore")
 Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=1e9)]
 SHORTEST_SECRET = 16
 LONG_MESSAGE = 1 << 30
-"""Bytes that a message may always have: processes of a job may differ in what they put into one."""
+"""Messages of up to this many bytes are always accepted, since processes may differ in their `message_bytes`."""
 LEVELS = ("debug", "info", "warning", "error", "critical")
 FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 LAUNCH_HINT = "kvstore-server launch -n 2 -s 1 -- python train.py"
@@ -41,28 +41,28 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     root_uri, root_port: where the scheduler listens.
     num_workers, num_servers: how many the job has.
     min_workers: rounds go on without workers that are lost, while at least so many take part; others may take their
-        places. 0: the loss of a worker ends the job. The scheduler's counts.
+        places. 0: the loss of a worker ends the job. Only the scheduler's setting matters.
     interface, node_host: the network interface, or the address, by which others reach this process.
     bind_host, port: where a server listens: an address, and a port or a range such as 9100-9110.
     worker_id, server_id: the rank that this process asks for.
-    job: a name for the job, by itself a random one.
+    job: a name for the job; random by default.
     transport: between processes of one host; `auto` takes ipc there.
-    insecure: listen beyond this machine without a secret, for everybody.
-    secret: the same in all processes of a job, who may come from other machines then; see `kvstore.network.security`.
+    insecure: accept connections from other machines without a secret, so that anyone can connect.
+    secret: shared by all processes of a job; it lets them connect across machines, see `kvstore.network.security`.
     heartbeat: seconds between signs of life.
     dead_after: seconds of silence after which a process without a connection is lost.
     timeout: seconds that an operation waits for others.
     join_timeout: seconds to wait at the start for the others, once the scheduler has answered; None: as `timeout`.
     retry: seconds after which a gossip worker repeats what was not answered. Pushes and pulls are repeated only when
         their connection was lost, and then at once.
-    chunk_elements: how many are encoded at once, and lie on one server.
-    message_bytes, credit_bytes: of one message at most, and of those under way between a worker and a server.
-    queue_bytes: of pushed arrays that a worker has copied and the servers do not have yet; then `push` waits.
+    chunk_elements: the most elements in a chunk, which is encoded at once and lies on one server.
+    message_bytes, credit_bytes: the most bytes in one message, and in flight between a worker and a server.
+    queue_bytes: `push` waits while a worker holds this many pushed bytes that servers have not acknowledged.
     checksum: send a checksum along with arrays, so that damage on the way is found.
-    staleness: bound of an asynchronous store, None for none: in rounds of workers for `on_stale` block, in updates of
-        the server for drop and scale.
+    staleness: for asynchronous stores, how many rounds a worker may be ahead (`on_stale` block), or how many server
+        updates old a gradient may be (drop and scale); None for no bound.
     on_stale: beyond that bound a worker waits (`block`), or its push is dropped (`drop`) or made smaller (`scale`).
-    smoothness: the loss's Lipschitz constant L, for the check of the learning rate.
+    smoothness: the Lipschitz constant L of the loss's gradient, for the check of the learning rate.
     rate_limit: MB/s that a worker sends at most, and receives.
     snapshot_dir, snapshot_every: where servers write snapshots, '' for none, and after how many rounds; 0 for one every
         2 to 30 seconds, the sooner the smaller the model is.
@@ -119,7 +119,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def longest_message(self) -> float:
-        """Bytes that no message exceeds. The longest have the state of a chunk, with arrays for each worker.
+        """The size limit of a message in bytes. The longest hold a chunk's state: a few arrays, and one per worker.
 
         In jobs without servers there is no limit: a part of a model of any size is one message.
         """
@@ -177,7 +177,7 @@ def read_config(
 
 
 def _warn_of_unknown(environment: Mapping[str, str]) -> None:
-    """Say that a variable does nothing because its name is misspelt: in workers, where users look."""
+    """Warn of misspelt KVSTORE_* variables. Only workers do so, since theirs is the output that users read."""
     if environment.get("DMLC_ROLE", Role.WORKER) != Role.WORKER:
         return
     known = (*ENVIRONMENT.values(), *VARIABLES_ELSEWHERE)

@@ -6,9 +6,9 @@ KVSTORE_LOG=debug it goes on to where they come from (`public`).
 An error carries its facts as attributes (``error.key``, ``error.rank``, ...) beside the text. Facts are numbers and
 strings only, so an error crosses the wire as (class name, text, facts): see `to_wire`.
 
-An error with a `round` says that this round is void on all ranks: its gradients change nothing, nor does what codecs
-had kept unsent until then. Leave the step out, as all ranks do that catch it, and go on with the next one. Only where a
-push failed midway, as when memory ran out, the chunks that had left before are in the value, alike on all ranks.
+An error with a `round` says that this round is void on all ranks: its gradients are discarded, and so are the
+residuals. Catch it on every rank, skip the step, and go on with the next one. There is one exception: if a push failed
+midway, as when memory ran out, the chunks that were already sent are applied. All ranks still see the same value.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 
 Fact: TypeAlias = str | int | float | None
 log = logging.getLogger("kvstore")
-OURS = ("kvstore", "contextlib", "threading")  # the latter two between ours and below them
+OURS = ("kvstore", "contextlib", "threading")  # packages whose stack frames `public` removes from tracebacks
 C = TypeVar("C", bound=Callable[..., Any])
 
 
@@ -39,13 +39,13 @@ class KVStoreError(Exception):
         self.facts = facts
 
     def __getattr__(self, name: str) -> Any:
-        """Return a fact. A hostile peer cannot replace what an exception is made of: that is found before."""
+        """Return a fact. Real attributes are looked up first, so facts from a hostile peer cannot override them."""
         if name.startswith("_") or name == "facts":
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
         return self.facts.get(name)
 
     def fresh(self, **more: Fact) -> KVStoreError:
-        """The same error with `more` facts, and without a traceback: raised many times, it would collect all."""
+        """Return a copy with `more` facts and no traceback. Raising one object repeatedly would grow its traceback."""
         return from_wire(type(self).__name__, self.text, self.facts | more)
 
     def __reduce__(self) -> tuple[object, ...]:

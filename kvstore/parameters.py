@@ -15,7 +15,7 @@ from kvstore.errors import ParameterError, nearest_first
 S = TypeVar("S", bound=msgspec.Struct)
 
 fields_of = functools.cache(msgspec.structs.fields)
-"""The fields of a struct's class: finding their types takes milliseconds, each time."""
+"""Returns the fields of a struct class. Cached, since resolving their types takes milliseconds."""
 
 FLOAT32_MAX = 3.4028234663852886e38
 """Larger parameters would be infinite in the arithmetic of float32 values."""

@@ -1,4 +1,4 @@
-"""`KVStore`: what stores offer that sum gradients. Names and meaning are those of MXNet's KVStore.
+"""`KVStore`: the interface of the stores that sum gradients. Names and meaning are those of MXNet's KVStore.
 
 **Keys** are `int` (-2**63 to 2**63 - 1) or `str` (any, also ''); 3 and '3' are different keys. Every call that takes
 `key` takes one key, a list of keys, or a mapping from keys to arrays, which then stands for `value` (in `pull` for
@@ -51,7 +51,7 @@ class BaseStore(ABC):
     """What every store is: a member of a job of workers. It is a context manager that closes it."""
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Let errors of every store's public calls end at the user's line."""
+        """Wrap every public method in `public`, so that tracebacks end at the user's line."""
         super().__init_subclass__(**kwargs)
         for name, call in list(vars(cls).items()):
             if isinstance(call, FunctionType) and not name.startswith("_"):
@@ -75,7 +75,7 @@ class BaseStore(ABC):
     @property
     @abstractmethod
     def round(self) -> int:
-        """How many rounds the training has behind it: pushes of the key that has most, 0 while there is no key.
+        """The number of rounds so far: the highest push count of any key, or 0 while there is no key.
 
         A worker that `replaces` another, and a job that was resumed, go on where the training is: so train
         `while kv.round < total`.
@@ -83,7 +83,10 @@ class BaseStore(ABC):
 
     @property
     def joined_at(self) -> int:
-        """The round after which this worker joined the training: 0 in a new job."""
+        """The round after which this worker joined the training: 0 in a new job.
+
+        Read it after `init` and before the first push: on a worker that `replaces` another, it follows `round`.
+        """
         return 0
 
     @property
@@ -130,7 +133,7 @@ class BaseStore(ABC):
 
             kv.log(loss=loss, accuracy=0.9)
 
-        It sends nothing by itself: once a second the mean of what was logged since goes along with a sign of life.
+        It sends nothing by itself: each heartbeat carries the mean of the values logged since the previous one.
 
         Raises:
             ParameterError: a value is no single number, or there are more than 32 names.
@@ -147,7 +150,7 @@ class BaseStore(ABC):
 
     _closed = False
     _process: int | None = None
-    """The process that joined a job, from which no other one inherits the store."""
+    """The pid of the process that joined the job. A forked child must neither use nor close the store."""
 
     @public
     def close(self) -> None:
@@ -197,7 +200,7 @@ class KVStore(BaseStore):
         return self._average
 
     def _extrapolate(self, *keys: Key) -> None:
-        """Mark keys whose sums a binding divides by `num_workers`. It calls this before it makes them.
+        """Mark keys whose sums a binding divides by `num_workers`. The binding calls this before their `init`.
 
         Only servers know who took part in a round. Where workers are missing, they scale these sums up to all workers.
         """
@@ -311,7 +314,7 @@ class KVStore(BaseStore):
 
     @abstractmethod
     def set_value(self, key: Keys, value: Array = None) -> None:
-        """Set values, as one rank alone may; the optimizer's state, residuals and rounds stay as they are.
+        """Overwrite values. A single rank may call this; the optimizer's state, residuals and rounds stay as they are.
 
         Call it once this rank has pulled its last round; others see the values from their next round on.
         `value`: one array per key, of its shape and dtype. Raises as `push`.
@@ -320,7 +323,7 @@ class KVStore(BaseStore):
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         """`push` whose handle tells when the servers have it; `value` may change as soon as this returns.
 
-        Raises what is wrong with its arguments, and that servers take nothing for KVSTORE_TIMEOUT seconds; other errors
+        Raises at once if arguments are wrong, or if the send queue stays full for KVSTORE_TIMEOUT seconds. Other errors
         surface in `wait`.
         """
         return done_at_once("push", lambda: self.push(key, value, priority))
@@ -408,8 +411,8 @@ class KVStore(BaseStore):
     def clear_gradient_compression(self, flush: bool = True) -> None:
         """Push and pull raw again. Every rank calls it.
 
-        With `flush` the residuals are added to the next push of each key, and what pulled sums have left out to the
-        next sum; else both are dropped.
+        With `flush` the residuals are added to the next push of each key, and what compressed pulls have left out of
+        earlier sums is added to the next sum. Without it both are dropped.
         """
 
     # --- counters and files ---------------------------------------------------------------------------------------
@@ -423,9 +426,8 @@ class KVStore(BaseStore):
         sums}.
         `raw_bytes`: the pushed arrays; `sent_bytes`: what went over the wire (between devices on a 'device' store) for
         them; `pulled_bytes`: what arrived of values; `sent_share`: the share of their elements that was sent as
-        something else than zero, from some pushes; `wait_seconds`: in which callers could do nothing else. Seconds and
-        shares are floats, all else whole numbers. Distributed stores leave the decoding of pushes to their servers:
-        `decode_seconds` is 0.
+        nonzero, sampled from some pushes; `wait_seconds`: how long callers were blocked. Seconds and shares are floats,
+        all else integers. Distributed stores leave the decoding of pushes to their servers: `decode_seconds` is 0.
         """
 
     @abstractmethod

@@ -7,8 +7,8 @@
 
 Rank 0 declares keys only when all their chunks are in place, so no push can come before the value.
 
-A worker that took the place of a lost one gives no values, rank 0 neither. When it pushes for the first time, it
-declares its keys anew, with the round after which it counts. Each server answers with that round, or with a later one
+A worker that took the place of a lost one gives no values, even as rank 0. At its first push it enters the rounds: it
+declares its keys anew with the round after which it pushes. Each server answers with that round, or with a later one
 if that is complete already; from then on its rounds wait for the newcomer. So the question is repeated, with the latest
 of all answers, until the servers agree.
 """
@@ -68,7 +68,7 @@ class Assigner:
             self._declare(list(keys), enters=True)
             latest = max(key.round for key in keys)
             for key in keys:
-                if key.round == latest - 1 and key.round:  # others are never pushed
+                if key.round == latest - 1 and key.round:  # a key still at round 0 may never be pushed
                     key.round = latest
             agreed = asked == [key.round for key in keys]
         for key in keys:
@@ -115,7 +115,7 @@ def assignments(values: Iterable[tuple[DistKey, NDArray]], message_bytes: int) -
 
 def declarations(keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False) -> list[Request]:
     """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
-    # A declaration stands for the pushes before it, and a worker that has not entered has made none.
+    # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
     entries = [key.entry() if key.entered or enters else structs.replace(key.entry(), round=0) for key in keys]
     requests = []
     for start in range(0, len(keys), MAX_ENTRIES):

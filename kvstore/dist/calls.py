@@ -29,7 +29,7 @@ KEPT_ERRORS = 16
 
 
 class Budget:
-    """Bounds the bytes that `push` has copied and the servers have not acknowledged."""
+    """Bounds the bytes that `push` has copied and the servers have not acknowledged. What is left is "room"."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -53,7 +53,7 @@ class Budget:
             self._used += size
 
     def wait_for_room(self, deadline: float, size: int, otherwise: str) -> None:
-        """Wait until there is room for `size` bytes, or nothing is used. The error says what happens `otherwise`.
+        """Wait until there is room for `size` bytes, or nothing is used. `otherwise` ends the error's text.
 
         Raises:
             OperationTimeoutError: `deadline` (monotonic seconds) passed: servers do not take what was pushed.
@@ -84,8 +84,9 @@ class CallLock:
 
     @contextlib.contextmanager
     def take(self, alone: bool) -> Iterator[bool]:
-        """Begin a call as soon as the others let it. Yields False while another call waits for room; with `alone` the
-        call waits for the end of that call instead.
+        """Hold the lock for one call. With `alone`, also wait for the end of a push that is waiting for room.
+
+        Without `alone` the call may overtake such a push. Yields True if it is certain that none is under way.
         """
         free = self._pushes.acquire(blocking=alone)
         try:
@@ -106,9 +107,9 @@ class CallLock:
 
 
 def lending(start: Callable[[], Handle]) -> Handle:
-    """Start an asynchronous call, to which the caller lends its memory. Ctrl-C is raised only after `start`.
+    """Start an asynchronous call that may write to the caller's arrays. Ctrl-C is deferred until `start` returns.
 
-    Nobody gets the handle then, so the call is given up, and the memory is the caller's again.
+    After a Ctrl-C the caller never gets the handle, so the call is abandoned and stops writing to those arrays.
     """
     handle = None
     try:
@@ -141,7 +142,7 @@ class Calls:
         self._budget = Budget(config.queue_bytes)
         self._guard = threading.Lock()
         self._background: dict[Handle, bool] = {}
-        """The pushes that were left behind, and whether each is deferred."""
+        """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
         self._at_exit = AtExit(self._close_at_exit)
 
     def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
@@ -175,9 +176,9 @@ class Calls:
     def feed(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> None:
         """Submit batches as they are made; waits while too many pushed bytes are not acknowledged yet.
 
-        Once a call has begun, its rounds are counted and all of it has to be delivered: where room does not come in
-        time, or Ctrl-C comes first, the rest is handed over without, and the error raised at the end. Whatever this
-        raises, the memory that the parts refer to is the caller's again.
+        Once a call has begun, its rounds are counted and all of it has to be delivered: after a timeout or Ctrl-C,
+        the rest is submitted regardless of the budget, and the error is raised at the end. Whatever this raises,
+        nothing writes to the caller's arrays afterwards.
         """
         try:
             late = self._feed(operation, batches)
@@ -194,7 +195,7 @@ class Calls:
             ready: list[Part] = []
             for part in batch:
                 if (size := pushed_bytes(part)) and not self._budget.try_take(size):
-                    self._thread.submit(operation, ready)  # room comes only from what was handed over
+                    self._thread.submit(operation, ready)  # before waiting: only submitted parts can free room
                     ready = []
                     late = late or self._wait_for(size, operation.deadline, "this push will still arrive, and counts")
                     self._budget.add(size)
@@ -256,7 +257,7 @@ class Calls:
             handle.wait(0)
 
     def flush(self) -> None:
-        """Wait until every push is done. Raises the first deferred error, or that one does not end."""
+        """Wait until every push is done. Raises the first deferred error, or OperationTimeoutError."""
         with self._guard:
             waiting = list(self._background)
         for handle in waiting:

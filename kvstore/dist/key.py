@@ -52,7 +52,8 @@ class DistKey:
     `asked` is the latest round that a pull was for, and `heard` the one up to which this worker knows of void rounds
     (`dist/exchange` has an example). `void` says that the encoder still holds a part of the gradient of such a round.
     `entered` is False while servers do not wait for this worker's pushes yet (`dist/assign`); it then pulls the values
-    as they are. `sent_as` counts the pushed bytes by codec.
+    as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no bound.
+    With `extrapolated`, servers scale a sum up to make up for missing workers.
     """
 
     key: Key
@@ -144,7 +145,9 @@ class DistKey:
 
     def pull_entry(self, chunk: int) -> ChunkEntry:
         """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
-        told = max(self.heard, min(self.asked, self.round - 1))  # a pull that failed otherwise did not tell
+        # Void rounds up to `told` need no reporting. Having asked for the current round is not enough, since that pull
+        # may have failed for another reason.
+        told = max(self.heard, min(self.asked, self.round - 1))
         return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, max(told, 0))
 
     def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
@@ -196,7 +199,7 @@ class Destination:
 
 
 def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:
-    """Pull into new arrays first if the memory of one key, of its value or its out, meets that of another.
+    """Pull into new arrays first if the pushed array or the `out` of one key overlaps that of another in memory.
 
     Values are encoded while others are pulled already. The same memory for the value and the out of one key is no
     trouble: a chunk is pulled after it was pushed.
@@ -267,7 +270,7 @@ class HeldCopy(Receiver):
             if frame_bytes(frame) != copy.nbytes:
                 raise _refused(value, f"it has {frame_bytes(frame)} bytes, raw are {copy.nbytes}")
             copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
-        elif value.base not in (0, held):
+        elif value.base not in (0, held):  # the version that the payload is added to; 0 for a whole value
             raise _refused(value, f"it is to be added to version {value.base}, here is {held}")
         else:
             try:

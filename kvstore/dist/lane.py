@@ -1,4 +1,8 @@
-"""What one worker has queued for one other process, and what is on its way there. `dist/session` has the theory."""
+"""What one worker has queued for one other process, and what is on its way there.
+
+A part is the push or pull of a chunk. The credit is the number of bytes that may be in flight: sending a part uses some
+of it, and the answer gives that back. `dist/session` describes the whole exchange.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from kvstore.terms import MAX_ENTRIES, Key
 MAX_STRETCH = 1 << 20
 """How many times the usual credit pulls may have at most, see `Lane.stretch`."""
 PULL_BATCH = 4
-"""One request asks for so many messages of values: answers are cut to size by the server, requests are small."""
+"""One pull request may ask for this many times `message_bytes`: the request is small, and servers split the answer."""
 PAUSE = 0.2
 """Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
 
@@ -172,7 +176,7 @@ class Lane:
         return bool(self._pushes.flights)
 
     def repeat(self, now: float) -> list[Action]:
-        """Send what is unanswered again: its connection is lost. Servers apply once what had arrived all the same."""
+        """Send what is unanswered again: its connection is lost. Servers ignore pushes that they already have."""
         return [
             *(self._push_message(sequence, list(pushes)) for sequence, pushes in self._pushes.flights.items()),
             *(self._pull_message(sequence, list(pulls), now) for sequence, pulls in self._pulls.flights.items()),
@@ -223,7 +227,7 @@ class Lane:
         return {part.operation for parts in groups for part in parts}
 
     def forget_ended(self) -> None:
-        """Drop the requests and pulls of ended operations. Pushes are dropped only if nobody can take them."""
+        """Drop the requests and pulls of ended operations. Pushes are dropped only if the peer is lost."""
         self.requests = {sequence: part for sequence, part in self.requests.items() if not part.operation.done}
         for pull in self._pulls.drop(lambda pull: pull.operation.done):
             self._end_pull(pull)

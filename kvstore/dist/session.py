@@ -29,7 +29,7 @@ waits until every pull of that chunk at an earlier round is answered, so that a 
 preceded it. Pushes never wait for pulls of other chunks, so workers that use different orders of keys cannot block each
 other.
 
-Failures. Nothing is repeated because an answer is slow: only a lost connection takes messages along. The connection is
+Failures. Nothing is repeated because an answer is slow: messages are lost only with their connection. The connection is
 then opened anew, which drops what was queued for it, and what is unanswered there is sent again. Servers apply each
 push once, and ask by `Again` for one that came too early to be kept. A deadline ends the wait of the caller, but not
 the delivery of its pushes, because the other workers wait for these rounds.
@@ -128,7 +128,7 @@ class Session:
         return self._pump(self._lanes.values(), now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """Open a lost connection anew. It took along an unknown part of what was sent in either direction."""
+        """Reopen a broken connection. Any message in flight, in either direction, may have been lost."""
         self._lanes[to].disconnected = True
         return self._pump([self._lanes[to]], now)
 
@@ -182,7 +182,7 @@ class Session:
             push.operation.release(push)
             if self._timer is not None:
                 with self._timer(SEND, push.entry.key, push.entry.round):
-                    pass  # it has arrived now
+                    pass  # only records the time of the acknowledgement
             self._part_done(push.operation)
 
     def _part_done(self, operation: Operation) -> None:

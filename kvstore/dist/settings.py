@@ -25,7 +25,7 @@ from kvstore.optimizer.spec import OptimizerSpec, find_optimizer, spec_from_json
 
 log = logging.getLogger("kvstore")
 COMPARED_WHOLE = 10_000
-"""Characters of a value that travel; a longer one is compared by its digest."""
+"""`agree` sends at most this many characters of a value; a longer one is compared by its digest."""
 COMPILING = 60.0
 """Seconds beyond the usual that servers have to compile kernels: as a rule they need 3 to 13, once."""
 
@@ -34,7 +34,7 @@ class JobSettings:
     """The settings that all ranks share.
 
     `compression` is the policy in force, None for raw. `needs_whole` says that the optimizer needs each key on one
-    server.
+    server. Each rank numbers its calls on a topic; this number, the turn, matches up the calls of different ranks.
     """
 
     def __init__(self, calls: Calls, rank: int, num_servers: int) -> None:

@@ -44,7 +44,7 @@ from kvstore.values.state import VALUE
 
 
 class DistStore(KVStore):
-    """A KVStore whose values lie on servers. Joins the job, and returns when the job is complete."""
+    """A KVStore whose values lie on servers. Joins the job, and returns once all its processes have joined."""
 
     def __init__(self, name: str, config: Config, average: bool = False) -> None:
         """`name` is 'dist_sync', 'dist_async' or the same with 'device', which sums on the arrays' device."""
@@ -226,7 +226,7 @@ class DistStore(KVStore):
         """Sum over devices and check everything. After NonFiniteError the round is void, else nothing has changed."""
         policy = self._settings.compression
         for key in keys:
-            if key.void:  # the gradient of such a round is often a thousand times too large
+            if key.void:  # drop the residual of a void round, whose gradient is often a thousand times too large
                 key.encoder.forget_unsent()
                 key.void = False
         try:
@@ -240,7 +240,7 @@ class DistStore(KVStore):
             ]
             check_whole(zip(keys, prepared, strict=True), self._config.limits.frame)
             if policy is not None:
-                policy.watch.look(prepared)
+                policy.watch.look(prepared)  # warns of ill-suited settings
             return prepared
         except NonFiniteError as error:
             raise self._rounds.refuse(keys, priority, error) from None
@@ -279,7 +279,7 @@ class DistStore(KVStore):
         warm_up(policy, announce=self.rank == 0)
         with self._opened():
             for key in self._keys.values():
-                policy.params_for(key.key, key.elements, key.dtype)
+                policy.params_for(key.key, key.elements, key.dtype)  # raises if it would compress integers
             check_placement(policy, self._keys.values())
             self._set_compression(policy)
 
@@ -358,7 +358,7 @@ class DistStore(KVStore):
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _assign(self, values: dict[DistKey, Any]) -> None:
-        """Give keys their values; those that a resumed job makes for the first time go on as they were."""
+        """Give keys their values; in a resumed job, new keys get those of the snapshot instead."""
         new = [key for key in values if key.key not in self._keys]
         if new and self.replaces and self._assigner.entered:
             raise ConfigError(
@@ -379,7 +379,7 @@ class DistStore(KVStore):
         with self._lock.take(alone) as free:
             self._check_open()
             if free:
-                self._rounds.make_up()
+                self._rounds.make_up()  # voids the rest of an earlier push that failed midway
             yield
 
     def _new_key(self, key: Key, array: Any) -> DistKey:
@@ -396,6 +396,7 @@ class DistStore(KVStore):
         new.encoder.earlier = self._earlier_rounds
         new.follow(policy)
         if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
+            # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
             new.epoch, new.round, new.counters = old.epoch + old.entered, old.round, old.counters
             new.sent_as = old.sent_as
             new.encoder.earlier = old.encoder.earlier

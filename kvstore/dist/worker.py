@@ -33,7 +33,7 @@ class WorkerMachine(MemberMachine):
         self._timer = timer
         self.session: Session | None = None
         self.snapshot_rounds: tuple[int, ...] = ()
-        """The rounds of the last few snapshots that another worker announced, which may be ahead of this one."""
+        """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
         self._config = config
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
@@ -129,7 +129,7 @@ class WorkerThread(MachineThread[WorkerMachine]):
         )
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
-        """End an operation for which nobody waits any longer; its caller hears when its memory is its own again."""
+        """Fail an abandoned operation. Once its handle is done, nothing writes to the caller's arrays any more."""
         self.post(lambda now: self.machine.give_up(operation, error), lambda _: operation.fail(error))
 
     def open(self) -> Transport:

@@ -1,11 +1,11 @@
 """The scheduler and the servers of a job that torchrun or Slurm started: they run beside its workers.
 
 Rank 0 starts the scheduler, and the first worker of each machine its servers. Under torchrun, rank 0 tells the others
-where the scheduler is by the store through which torch's own processes find each other. Under Slurm that follows from
-the number of the job, and the secret from that of the user, whose home all machines share.
+where the scheduler is by the store through which torch's own processes find each other. Under Slurm each worker derives
+the port from the job's id, and the job's secret from the user's, which is kept in the shared home directory.
 
-A worker ends only once what runs beside it has ended, which is when all workers have left the job: launchers end what
-is left on a machine with its last worker. If a worker is killed, a guard ends what it had started.
+Launchers kill what is left on a machine when its last worker exits. So a worker waits at exit for the processes that it
+started, which end when all workers have left the job. If it is killed, a watchdog process (`Guard`) ends them.
 """
 
 from __future__ import annotations
@@ -50,10 +50,11 @@ _log = logging.getLogger("kvstore")
 def launched_job(settings: Mapping[str, Any], *, gossip: bool = False) -> Iterator[None]:
     """Set the variables that `kvstore-server launch` sets for a worker, if torchrun or Slurm started this process.
 
-    Starts what has to run beside it. If the block fails, which is to join the job, all is as before, and another may
-    follow. `settings`: those given to `kvstore.create`. Raises ConfigError: see `find_place`; or a setting is wrong.
-    AddressError: the name of rank 0's machine is unknown. JoinError: the scheduler did not start, or is not found
-    within the time that others get to join.
+    Starts what has to run beside it. The `with` block should join the job; if it fails, all of this is undone, to
+    allow a retry. `settings`: those given to `kvstore.create`.
+
+    Raises ConfigError: see `find_place`; or a setting is wrong. AddressError: the name of rank 0's machine is unknown.
+    JoinError: the scheduler did not start, or is not found within the time that others get to join.
     """
     place = find_place(os.environ)
     if place is None:
@@ -76,7 +77,7 @@ def launched_job(settings: Mapping[str, Any], *, gossip: bool = False) -> Iterat
 def _join(place: Place, config: Config, beside: Beside | None, gossip: bool) -> None:
     servers = 0 if gossip else config.num_servers or place.hosts
     seconds = max(config.timeout, config.join_timeout or 0.0)
-    store = None if place.step else open_torch_store(seconds)
+    store = None if place.step else open_torch_store(seconds)  # only Slurm has a `step`
     job = find_job(store, seconds) if store and place.rank else describe_job(place, config, servers)
     job["secret"] = config.secret or job["secret"]
     if place.rank == 0 and beside is not None:
@@ -94,7 +95,7 @@ def describe_job(place: Place, config: Config, servers: int) -> dict[str, Any]:
     if place.hosts == 1:
         root = LOOPBACK
     elif place.host == 0 and not is_loopback(root) and is_loopback(resolve(root, config.role)):
-        root = outward_host(config)  # many a machine's own name means loopback there
+        root = outward_host(config)  # this machine resolves its own name to loopback, which others cannot reach
     if place.step:
         name = _digest(place.step)
         port = port or FIRST_PORT + int(name, 16) % PORTS
@@ -180,7 +181,7 @@ class Beside:
 
     @property
     def exit_codes(self) -> list[int | None]:
-        """Of each, in the order in which they were started; None while it runs."""
+        """The exit codes of the processes, in the order in which they were started; None for one that still runs."""
         return [child.poll() for child in self._children]
 
     def end(self, failed: bool) -> None:

@@ -1,8 +1,10 @@
 """Ends what a launch leaves behind, also when the launcher itself was killed with SIGKILL.
 
-All processes of a launch, and their descendants, carry the job id in their environment (KVSTORE_JOB), by which Linux
-finds them in /proc; elsewhere the process groups are known that the launcher started. Run as a script, this file reads
-such groups from the launcher's pipe, a line each, until `done`, or until the launcher has died: then it ends the job.
+All processes of a launch, and their descendants, carry the job id in their environment (KVSTORE_JOB), by which they
+are found in /proc. Without /proc, only the process groups that the launcher started can be found.
+
+Run as a script, this file is the guard, a watchdog process. It reads those groups from the launcher's pipe, one per
+line, until `done`. If the pipe closes before that, the launcher has died, and the guard kills the job.
 It imports the standard library only, so that it starts within milliseconds.
 """
 
@@ -18,7 +20,7 @@ from pathlib import Path
 
 MARK = "KVSTORE_JOB"
 GUEST_MARK = f"GUEST_OF_{MARK}"
-"""Marks what `join` starts, without being a setting of the store. It is found as `MARK` is, with which it ends."""
+"""Marks what `kvstore-server join` starts, without setting a job id. A search for `MARK` matches this suffix too."""
 DONE = "done"
 _PROC = Path("/proc")
 _PAUSE = 0.02  # seconds between looks at processes that were told to end
@@ -70,7 +72,7 @@ def send(target: int, number: int) -> None:
 
 
 class Guard:
-    """The guard as it looks to the process that it watches."""
+    """The launcher's handle on its guard process."""
 
     def __init__(self, job: str) -> None:
         """Start it. Raises OSError."""
@@ -84,13 +86,13 @@ class Guard:
         )  # fmt: skip
 
     def watch(self, group: int) -> None:
-        """Let it end this process group too, should its own starter die."""
+        """Have the guard kill this process group too if the launcher dies."""
         self._tell(str(group))
 
     def dismiss(self) -> None:
         """Let it end, since nothing is left to guard."""
         self._tell(DONE)
-        with contextlib.suppress(Exception), self._process:  # it may hang, which is no reason to
+        with contextlib.suppress(Exception), self._process:  # trouble with the guard must not fail the launcher
             self._process.wait(5.0)
 
     def _tell(self, line: str) -> None:
@@ -104,7 +106,7 @@ def _belongs(pid: int, mark: bytes, groups: set[int]) -> bool:
     try:
         # The name, field 2, stands in brackets and may hold anything; state and group are fields 3 and 5.
         fields = (_PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
-        if fields[0] in "ZX":
+        if fields[0] in "ZX":  # zombie or dead
             return False
         return int(fields[2]) in groups or mark in (_PROC / str(pid) / "environ").read_bytes() + b"\0"
     except (OSError, IndexError):  # it ended meanwhile, or belongs to another user

@@ -8,7 +8,7 @@ from kvstore.network.messages import AskStatus, Exited, Status
 from kvstore.network.wire import Wire
 
 STARTER = "ff" * 8
-"""The node id of this link, to which a scheduler sends its last status unasked: its exit code names no lost worker."""
+"""This link's node id. An exiting scheduler sends it a last status, since an exit code cannot say who was lost."""
 LAST = 1  # the `sequence` of that status; answers have 0
 
 
@@ -16,7 +16,7 @@ class SchedulerLink:
     """A launcher's connection to the scheduler."""
 
     last_status: Status | None = None
-    """Of a scheduler whose job is over, once `tell` or `ask` have come across it."""
+    """The status that the scheduler sent at the end of its job, once `tell` or `ask` has received it."""
 
     def __init__(self, endpoint: str, job: str, config: Config) -> None:
         """`endpoint`: as the scheduler told it. `config`: the settings of that job."""

@@ -13,7 +13,7 @@ _OF_SRUN = (
     *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_STEP_NUM_NODES"),
     "SLURM_STEP_NODELIST",
 )
-"""The same facts in the same order. `sbatch` sets some of them too, but those of a step only `srun`."""
+"""The same facts in the same order. `sbatch` sets some of them too, but only `srun` sets SLURM_STEP_*."""
 
 
 class Place(NamedTuple):

@@ -28,16 +28,16 @@ _log = logging.getLogger("kvstore")
 
 
 class Services:
-    """They run on this machine, from the first call of `enter` until all workers have left. Any thread may call."""
+    """Runs scheduler and servers on this machine, from the first `enter` until all workers have left. Thread-safe."""
 
     def __init__(self, workers: int, servers: int, address: str) -> None:
         """Read the settings of the job from the environment. `address`: by which workers reach this machine."""
         self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
         if self._config.snapshot_dir:
             Path(self._config.snapshot_dir).mkdir(parents=True, exist_ok=True)
-        place = Place(0, workers, 0, host=0, hosts=0, root=address)
+        place = Place(0, workers, 0, host=0, hosts=0, root=address)  # number of hosts unknown; 1 would mean loopback
         self._job = describe_job(place, self._config, servers)
-        del self._job["job"]  # each gets its own, which marks the processes that end with it
+        del self._job["job"]  # each restart gets a new job id, by which its leftover processes are found
         self._job["min_workers"] = self._config.min_workers or 1
         self._running: tuple[Beside, SchedulerLink] | None = None
         self._entered: set[int] = set()
@@ -46,7 +46,7 @@ class Services:
         threading.Thread(target=self._watch, name="kvstore-services", daemon=True).start()
 
     def enter(self, rank: int) -> dict[str, str]:
-        """Return the variables of a worker. Whoever had its rank before has ended.
+        """Return the environment variables for a worker. Any earlier worker of this rank is taken to have ended.
 
         Raises JoinError: the scheduler did not start. CheckpointError: all snapshots of the job are damaged.
         """

@@ -163,7 +163,7 @@ class LocalStore(KVStore):
         self._check_compressing("set_gradient_compression")
         policy = CompressionPolicy.parse(params, per_key)
         for key, local in self._keys.items():
-            policy.params_for(key, local.n, local.template.dtype)
+            policy.params_for(key, local.n, local.template.dtype)  # raises if it would compress integers
         self._policy = policy
 
     @_in_turn
@@ -246,7 +246,7 @@ class LocalStore(KVStore):
         """Return a new key. If it replaces another one, the counters go on."""
         local, before = LocalKey(key, value), self._keys.get(key)
         if self._policy is not None:
-            self._policy.params_for(key, 0, local.template.dtype)
+            self._policy.params_for(key, 0, local.template.dtype)  # raises if it would compress integers
         if before is not None:
             local.counters, local.raw = replace(before.counters), before.raw
         return local
@@ -254,7 +254,7 @@ class LocalStore(KVStore):
     def _push(self, pairs: Sequence[tuple[LocalKey, list[Any]]]) -> None:
         fits = [local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in pairs]
         if self._policy is not None:
-            self._policy.watch.look(prepared[0] for _, prepared in fits if prepared)
+            self._policy.watch.look(prepared[0] for _, prepared in fits if prepared)  # warns of ill-suited settings
         for (local, _), fit in zip(pairs, fits, strict=True):
             total = local.reduce(*fit)
             if self._optimizer is not None and is_float(local.template.dtype):

@@ -21,7 +21,7 @@ class Handle:
         self._future: Future[Any] = Future()
         self.resolve = self._future.set_result
         self.interrupted: Callable[[], None] | None = None
-        """Called when Ctrl-C or the like ends a wait. The caller goes on with its arrays, so the call must end."""
+        """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
         self.on_waited: Callable[[float], None] | None = None  # told after each `wait` how many seconds it took
 
     def __repr__(self) -> str:
@@ -61,13 +61,13 @@ class Handle:
         return self._future.result()
 
     def give_up(self) -> None:
-        """Nobody will wait for the call any more: return once the memory that was lent to it is the caller's again."""
+        """Abandon the call, and return once it can no longer write to the caller's arrays."""
         if self.interrupted is not None:
             self.interrupted()
 
     def join(self, timeout: float | None = None) -> bool:
-        """Wait until the call has ended, however; return whether it has."""
-        with contextlib.suppress(TimeoutError):  # what the call raised is returned
+        """Wait until the call has ended, successfully or not; return whether it has."""
+        with contextlib.suppress(TimeoutError):  # of this wait only: `exception` does not raise the call's own error
             self._future.exception(timeout)
         return self.done()
 

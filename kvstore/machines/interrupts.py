@@ -1,4 +1,4 @@
-"""Ctrl-C waits until what has begun is complete, but for no other process: waits within can be ended by it.
+"""Defers Ctrl-C until a critical section is complete. Waits for other processes within it can still be interrupted.
 
 with held():                     # Ctrl-C is raised at the end of this block, of the outermost if there are several
     for chunk in chunks:
@@ -14,7 +14,7 @@ import functools
 import sys
 import threading
 import traceback
-from _signal import getsignal, signal  # the public ones also make enums, for longer than some pulls take
+from _signal import getsignal, signal  # the wrappers in `signal` make enums, which takes longer than some pulls
 from collections.abc import Callable, Iterator
 from signal import SIGINT
 from types import FrameType, TracebackType
@@ -48,11 +48,11 @@ class _Held:
             raise self.error
 
 
-_holds: list[_Held] = []  # that of the outermost block of the main thread
+_holds: list[_Held] = []  # at most one: the main thread's outermost `held` block
 
 
 def held() -> contextlib.AbstractContextManager[None]:
-    """Raise what Ctrl-C raises at the end of this block."""
+    """Defer Ctrl-C until the end of this block. Does nothing outside the main thread."""
     if _holds or threading.current_thread() is not threading.main_thread():
         return contextlib.nullcontext()
     handler = getsignal(SIGINT)
@@ -61,7 +61,7 @@ def held() -> contextlib.AbstractContextManager[None]:
 
 @contextlib.contextmanager
 def interruptible() -> Iterator[None]:
-    """A wait: Ctrl-C ends it, also one that came before."""
+    """Let Ctrl-C interrupt this part of a `held` block. One that was already deferred is raised on entry."""
     hold = _current()
     if hold is None:
         yield
@@ -78,7 +78,7 @@ def interruptible() -> Iterator[None]:
 
 
 def postpone(error: BaseException) -> None:
-    """What ended a wait is raised at the end of the block after all; at once where there is none."""
+    """Defer an exception that interrupted a wait until the `held` block ends. Outside such a block, raise it now."""
     hold = _current()
     if hold is None:
         raise error

@@ -53,7 +53,7 @@ class Loop:
 
     @classmethod
     def for_job(cls, config: Config, machine: Machine, transport: Transport, job: str = "") -> Self:
-        """Return a loop as the settings want it. `job`: the job's id, if the settings do not say it."""
+        """Return a loop configured by `config`. `job`, if given, overrides the job's id there."""
         wire = Wire(job or config.job, config.limits, config.checksum)
         return cls(machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))
 

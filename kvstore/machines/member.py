@@ -8,8 +8,8 @@ is acknowledged.
 
 What happens when the scheduler is lost, or took this process for lost, is the job's policy. In a job with servers it
 is the end. Where a process may return, as in a gossip job, it keeps what it has and registers again, under the rank
-that it had, with pauses that grow, until it is let in. So it does in a job with servers that outlasts its workers, if
-only the scheduler was lost: another one may take its place, and rounds go on meanwhile.
+that it had, with pauses that grow, until it is let in. The same happens in a job with `min_workers` set, but only
+when the scheduler was lost: another one may take its place, and rounds go on meanwhile.
 
     joining --Start--> active --leave--> leaving --Ack--> left
        |                  |                  |
@@ -17,8 +17,8 @@ only the scheduler was lost: another one may take its place, and rounds go on me
 
     joining <--removed, scheduler silent--- active        where a process may return
 
-Used inside the machines of workers and servers, which hand over what `concerns` this part, call `tick`, and act on
-`take_events`.
+The machines of workers and servers each own a `Member`. They pass it the messages for which `concerns` is true, call
+`tick`, and act on `take_events`.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ Event: TypeAlias = Start | Gone | KVStoreError
 
 
 def others_may_come(gone: Collection[Gone]) -> bool:
-    """Whether a job without workers waits for more: a replacement comes, or all who are out are lost workers."""
+    """Whether a job with no workers left should wait: a replacement is on its way, or `gone` has only lost workers."""
     return any(process.replaced for process in gone) or all(
         process.lost and process.role is Role.WORKER for process in gone
     )
@@ -81,7 +81,7 @@ class Member:
     """One process's membership in a job.
 
     scheduler: its endpoint. endpoint: where this process listens; it may be set until `join`.
-    settings: see `Register`.
+    settings: a gossip worker's settings, as JSON.
     returns: this process may join again when it lost the scheduler, or was taken for lost.
 
     state: where this process stands. rank, job: None and '' until `Start`.
@@ -91,8 +91,9 @@ class Member:
     error: why the state is `failed`.
     waiting_text: what the job waits for, for people.
     round: the last round in which this process took part, which it tells when it returns.
-    min_workers, life: see `Start`. trains, holds_model: see `Beat`.
-    report: asked at each sign of life for what to tell with it.
+    min_workers: the scheduler's `Config.min_workers`. life: how many processes had this rank before, and were lost.
+    trains: this worker has begun to push. holds_model: it has weights that the servers lack.
+    report: returns the statistics to send with each sign of life.
     """
 
     config: Config
@@ -159,7 +160,7 @@ class Member:
         return events
 
     def concerns(self, message: Message) -> bool:
-        """Is this message from the scheduler for this part, not an answer to somebody else's request?"""
+        """Is this message from the scheduler about membership, rather than the answer to some other request?"""
         leaving = None if self._leave is None else self._leave.sequence
         match message:
             case Waiting() | Start() | Roster() | Probe():
@@ -227,7 +228,7 @@ class Member:
         return [Send(SCHEDULER, Beat(trains=True, holds_model=self.holds_model))]
 
     def learn_of(self, gone: Gone) -> None:
-        """Another process is out; who tells does not matter. A server may do so before the scheduler's roster comes."""
+        """Record that another process is out. The news may come from a server before the scheduler's roster does."""
         key = (gone.role, gone.rank)
         if key != (self.role, self.rank) and (key not in self.gone or self.gone[key].life < gone.life):
             self.gone[key] = gone
@@ -294,6 +295,7 @@ class Member:
     def _may_return(self, error: KVStoreError) -> bool:
         if not isinstance(error, PeerLostError) or self.rank is None:
             return False
+        # Once the scheduler counts as lost, a new one has `timeout` seconds to take its place.
         awaited = self._silence <= self.config.dead_after + self.config.timeout
         return self.returns or (self.min_workers > 0 and error.role == Role.SCHEDULER and awaited)
 
@@ -309,7 +311,7 @@ class Member:
 
     @property
     def _patience(self) -> float:
-        """Seconds to wait for the start: longer for people who start the others than for a scheduler that is silent."""
+        """Seconds to wait for the start: `join_timeout` if it is set and the scheduler has answered, else `timeout`."""
         return (self._answered and self.config.join_timeout) or self.config.timeout
 
     def _join_error(self) -> JoinError:
@@ -337,4 +339,4 @@ class MemberMachine(Machine):
         return self.member.state is LEFT
 
     def end(self, error: KVStoreError) -> None:
-        """End whatever a user waits for."""
+        """Fail all pending calls with `error`."""

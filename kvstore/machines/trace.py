@@ -36,7 +36,7 @@ from kvstore.values.keys import group_names
 log = logging.getLogger("kvstore")
 
 MOST = 500_000  # steps that one process keeps: some 100 MB
-TOGETHER = 1e-3  # seconds between two sums of a group that are shown as one
+TOGETHER = 1e-3  # sums of a group that are fewer seconds apart than this are shown as one
 ENCODE, SEND, WAIT, DECODE, SUM = "encode", "send", "wait", "decode", "sum"
 
 
@@ -51,7 +51,7 @@ class Step(NamedTuple):
 
 
 Timer: TypeAlias = Callable[[str, Key, int], AbstractContextManager[None]]
-"""What machines, which have no clock, time a step with: `with timer(name, key, round): ...`. None: without a trace."""
+"""Lets a machine, which has no clock, time a step: `with timer(name, key, round): ...`."""
 
 
 class Trace:
@@ -85,7 +85,7 @@ class Trace:
         steps, self._steps = self._steps, []
         if not steps:
             return
-        number = rank if role is Role.WORKER else 100_000 + rank
+        number = rank if role is Role.WORKER else 100_000 + rank  # its pid in the trace: unlike any worker's
         offset = time.time() - time.perf_counter()
         try:
             add_to_file(self._path, job, chrome(events_of(steps), f"{role} {rank}", number, offset))
@@ -117,7 +117,7 @@ def events_of(steps: Sequence[Step]) -> list[Step]:
 
 
 def _of_round(group: str, round: int, steps: Iterable[Step], free: float) -> list[Step]:
-    """The parts of a worker's round, none of which begins before `free`."""
+    """Return a worker's round and its phases. None begins before `free`, when the group's previous round ended."""
     by_name: defaultdict[str, list[Step]] = defaultdict(list)
     for step in steps:
         by_name[step.name].append(step)
@@ -145,7 +145,7 @@ def chrome(events: Sequence[Step], process: str, number: int, offset: float) -> 
         {"name": kind, "ph": "M", "pid": number, "tid": row, "args": {"name": name}} for kind, row, name in names
     ]
     for event in events:
-        # Whole microseconds: what is within another event stays so.
+        # Round both ends rather than the duration, so that nested events stay nested.
         start, end = (round(1e6 * (seconds + offset)) for seconds in (event.start, event.end))
         records.append({
             "name": event.name, "cat": "gradkv", "ph": "X", "pid": number, "tid": rows[event.key], "ts": start,
@@ -160,7 +160,7 @@ class _File(msgspec.Struct):
 
 
 def add_to_file(path: Path, job: str, events: Sequence[Mapping[str, Any]]) -> None:
-    """Write events behind those of the job's other processes, one at a time. A file of another job is replaced."""
+    """Append events to those of the job's other processes, under a file lock. A file of another job is replaced."""
     opened: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open
     trace = _File([], {"job": job})
     with path.open("ab") as lock:

@@ -111,7 +111,7 @@ class RmsProp(ElementwiseRule[RmsPropParams]):
     Params = RmsPropParams
 
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
-        """Return n, and with `centered` also the mean gradient and the last step."""
+        """Return 'n', the mean square; with `centered` also 'g', the mean gradient (a above), and the step 'delta'."""
         names = ("n", "g", "delta") if self.params.centered else ("n",)
         return {name: np.zeros(n, dtype) for name in names}
 

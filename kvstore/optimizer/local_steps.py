@@ -9,7 +9,7 @@ Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Mo
 
 So a worker communicates once in H steps, and what it sends may be compressed to two bits per element.
 
-Two additions of "Streaming DiLoCo" (arXiv 2501.18512) hide what is left. With a `delay` workers train on while a round
+Two additions of "Streaming DiLoCo" (arXiv 2501.18512) hide that time too. With a `delay` workers go on while a round
 is under way: when its result x is taken up, x_w becomes x + (x_w - x_s), where x_s is what x_w was when sent, and
 x_w - x_s counts in the next round. With `fragments` the arrays take turns, so the network is used evenly.
 """
@@ -164,7 +164,7 @@ class LocalSteps:
             NonFiniteError: (on all ranks, in the same step) training has run into NaN or infinity on one.
             KVStoreError: what the store says of a lost or late worker.
 
-        After the latter two no value has changed. Training may go on after them, and after Ctrl-C: steps count once.
+        After the last two no value has changed. Training may go on after them or Ctrl-C; the call counts as a step.
         """
         if _LATEST[self.kvstore] is not self._token:
             raise ConfigError(
@@ -174,6 +174,7 @@ class LocalSteps:
         steps = self._pace.after(self.steps)
         begin, end = [], []
         for fragment in self._fragments:
+            # A fragment's rounds begin at `shift` plus multiples of `every`. With `balance` a step may jump past one.
             rounds, age = divmod(steps - fragment.shift, self.every)
             if begins := rounds > (self.steps - fragment.shift) // self.every:
                 begin.append(fragment)
@@ -186,7 +187,7 @@ class LocalSteps:
             with held():  # Ctrl-C ends waits only: all ranks have to begin equally many rounds
                 for fragment in begin:
                     self._begin(fragment, named)
-                if begin and self.kvstore.replaces:  # with its first push it comes to where the others are
+                if begin and self.kvstore.replaces:  # a replacement skips ahead to the others' step
                     there = (self.kvstore.round - 1) * self.every + (begin[0].shift or self.every)
                     self.steps = max(self.steps, there)
                 for fragment in end:
@@ -238,7 +239,7 @@ class LocalSteps:
     def _wait(self, fragment: _Fragment) -> None:
         """Wait for the new common values. What was sent has arrived also if this fails, unless the round is void."""
         answer, fragment.answer = fragment.answer, None
-        if answer is None:  # it was waited for, in vain: that round has its result by now, or fails again
+        if answer is None:  # an earlier wait failed, or state was loaded: pull the result again
             answer = self.kvstore.pull_async(fragment.keys, out=[self._common[key] for key in fragment.keys])
         if _is_void(answer):
             fragment.sent.pop()
@@ -298,7 +299,7 @@ def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
 
 
 def _outer_momentum(momentum: float | None, every: int, compression_params: Mapping[str, Any] | None) -> float:
-    """Return the momentum of the servers. There can be none where a codec sends late what it has left out."""
+    """Return the momentum of the servers. It must be 0 if a codec carries part of a push over to later rounds."""
     for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
         codec = make_codec(params)
         if feedback_enabled(codec) or codec.accumulates or params.momentum > 0:

@@ -1,10 +1,10 @@
 """`Pace`: how many steps a worker makes between two rounds of `LocalSteps`, so that all are done at the same time.
 
 Each worker measures how fast it computes, and tells the others with every round. The fastest makes `every` steps to the
-next one, a worker of half its speed half as many. What a worker sends is as long as the way that it went, so each step
-of any worker counts alike, and nobody has to weight anything.
+next one, a worker of half its speed half as many. A worker pushes the total change that its steps made, so every step
+of every worker has the same weight without any scaling.
 
-The training is as far as its fastest worker: a worker that makes half as many steps takes two of them at a time.
+Progress is counted in steps of the fastest worker: each step of a worker of half its speed advances the count by two.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import numpy as np
 from kvstore.values.dtypes import NDArray
 
 PRECISE = 1e6
-"""Speeds are whole numbers: as such they pass through any optimizer and compression unchanged."""
+"""Speeds are multiplied by this and sent as integers, which pass through any optimizer and compression unchanged."""
 
 
 class Pace:
@@ -25,15 +25,15 @@ class Pace:
     def __init__(self, every: int, rank: int, workers: int) -> None:
         self.speeds: NDArray = np.zeros(workers, np.int64)
         self._every, self._rank = every, rank
-        self._mine = every
+        self._mine = every  # this worker's steps per round
         self._made = 0
         self._busy = 0.0
         self._since = time.monotonic()
 
     def after(self, steps: int) -> int:
-        """Return how far the training is with one more step of this worker."""
+        """Return the progress after one more step of this worker, which adds about `every / _mine` to `steps`."""
         within = steps % self._every
-        made = -(-within * self._mine // self._every)  # how many steps brought it there, rounded up
+        made = -(-within * self._mine // self._every)  # this worker's own steps in this round, rounded up
         return steps - within + min(made + 1, self._mine) * self._every // self._mine
 
     def count(self) -> None:
@@ -41,6 +41,7 @@ class Pace:
         self._made += 1
 
     def go_on(self) -> None:
+        """Start timing the next step, which `count` ends. Time spent on communication in between is left out."""
         self._since = time.monotonic()
 
     def take_own_speed(self) -> NDArray:
@@ -51,6 +52,6 @@ class Pace:
         return added
 
     def adapt_to_speeds(self) -> None:
-        """Choose the number of steps to a round by `speeds`, which nobody writes now; at once, also between two."""
+        """Set this worker's steps per round from `speeds`, with immediate effect. No pull may be writing to them."""
         share = self.speeds[self._rank] / max(self.speeds.max(), 1)
         self._mine = max(round(share * self._every), 1) if share else self._every

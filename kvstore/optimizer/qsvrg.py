@@ -3,7 +3,8 @@
 Alistarh, Grubic, Li, Tomioka, Vojnovic: "QSGD", NIPS 2017, section 3.3 and the appendix on QSVRG; SVRG is Johnson and
 Zhang 2013. Worker i holds m_i of the m samples. Epoch p starts from the snapshot y: H = the gradient of f at y; x = y;
 then for t = 1 .. T each worker draws a sample j, sends Q(w_i (grad f_j(x) - grad f_j(y)) + H), and x loses lr times the
-mean; the next snapshot is the mean of x_1 .. x_T.
+mean; the next snapshot is the mean of x_1 .. x_T. Here f is the mean of the samples' losses f_j, h_i is worker i's part
+of it, Q is the quantiser, and w_i = workers * m_i / m. The snapshot is SVRG's reference point, not a file.
 
 How H is sent (`snapshot`):
 
@@ -46,7 +47,7 @@ _SCALARS = "qsvrg"  # the key of what is summed exactly
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """p: its number, from 1. objective: f at its snapshot, None if not given. bits_sent: by this worker, in it."""
+    """p: the epoch, from 1. objective: f at its start, None if not given. bits_sent: by this worker during it."""
 
     p: int
     objective: float | None
@@ -54,7 +55,7 @@ class Epoch:
 
 
 class QSVRG:
-    """Runs the same on every rank of a store that it has to itself: no optimizer, compression set here."""
+    """Every rank runs this on a store that has no optimizer and no other use. It sets the store's compression."""
 
     def __init__(
         self,
@@ -81,7 +82,7 @@ class QSVRG:
             sample_grad: (x, y, j) -> the gradients of sample j at x and at y.
             samples: how many this worker has.
             lr: the step; 0.1 / L is safe for L-smooth f_j.
-            epoch_len: T, inner steps per epoch; 20 L / l for the paper's rate.
+            epoch_len: T, inner steps per epoch; 20 L / l gives the paper's rate if f is l-strongly convex.
             snapshot: how the gradient at the snapshot is sent: 'exact', 'diff' or 'paper'; see the module's text.
             sampling: 'local': j counts this worker's own samples; 'global': those of all workers, which all can read.
             average: the next snapshot: the mean of 'all' iterates, as in the paper, or the 'last' one.
@@ -113,7 +114,7 @@ class QSVRG:
         self._round = 0
 
     def epochs(self, count: int) -> Iterator[Epoch]:
-        """Run `count` epochs, one per item; `y` holds the values that the item's objective is of."""
+        """Run `count` epochs, yielding after each. `y` is then its result; the objective is from before the epoch."""
         for p in range(1, count + 1):
             before = self._bits()
             objective = None if self._objective is None else self._sum(self._share * self._objective(self.y))
@@ -128,8 +129,8 @@ class QSVRG:
             for name, value in x.items():
                 total[name] += value
             at_x, at_y = self._sample_grad(x, self.y, int(self._random.integers(self._drawn)))
-            mean = self._reduce("inner", {name: self._weight * (at_x[name] - at_y[name]) + h[name] for name in x})
-            x = {name: value - self.lr / self.kv.num_workers * mean[name] for name, value in x.items()}
+            sums = self._reduce("inner", {name: self._weight * (at_x[name] - at_y[name]) + h[name] for name in x})
+            x = {name: value - self.lr / self.kv.num_workers * sums[name] for name, value in x.items()}
         last = self.average == "last"
         self.y = x if last else {name: value / self.epoch_len for name, value in total.items()}
 
@@ -180,7 +181,7 @@ class QSVRG:
             s = math.isqrt(d - 1) + 1 if levels == "sqrt" else int(levels)
             rule = {"type": "qsgd", "levels": str(s), "bucket_size": str(d), "norm": "l2", "seed": str(seed)}
             self._quantiser[name] = parse_params(rule)
-            self._alpha[name] = 1 / (1 + min(d / s**2, math.sqrt(d) / s))
+            self._alpha[name] = 1 / (1 + min(d / s**2, math.sqrt(d) / s))  # 1 / (1 + QSGD's variance bound)
             key = f"snapshot/{name}"
             rules[glob.escape(key)] = {"type": "none"} if self.snapshot == "exact" else rule
             rules[glob.escape(f"inner/{name}")] = rule
@@ -195,10 +196,10 @@ class QSVRG:
             kv.broadcast(f"inner/{name}", value, out=value)
             kv.init(f"snapshot/{name}", np.zeros_like(value))
         self._scale = 1.0
-        ones = self._sum(1.0)
+        ones = self._sum(1.0)  # 1 if the store averages, `workers` if it sums
         if ones not in (1.0, float(workers)):
             raise wrong_parameter("QSVRG", "kv", kv, "a store without optimizer, used by nothing else")
-        self._scale = workers / ones  # a store may average
+        self._scale = workers / ones  # turns what is pulled into a sum
         total = round(self._sum(float(samples)))
         self._share = samples / total
         local = self.sampling == "local"

@@ -1,6 +1,6 @@
 """The one way from a store's keys to the file of `save` and back, for local and distributed stores.
 
-A file is taken up with the optimizer that it holds, or else with the one that the store has, if that wrote its state.
+Loading installs the file's optimizer. If it has none, the store's stays, and must match any state in the file.
 `load_state` checks everything that could be wrong with a file, so that nothing has changed when it is refused.
 """
 
@@ -31,7 +31,7 @@ Extent: TypeAlias = tuple[tuple[int, ...], DType]
 
 UNEVEN = "uneven"
 """In `Checkpoint.extra`, of a job that lost a worker within a step: rounds, as text, to lists of keys."""
-NAMED = 5
+NAMED = 5  # keys that a warning lists for each round
 
 
 def save_state(
@@ -79,7 +79,7 @@ def load_state(
     optimizer = _optimizer_in(path, checkpoint) or installed
     check_states(path, checkpoint, keys, optimizer)
     if checkpoint.optimizer_name is None and optimizer is not None:
-        checkpoint.steps = {}  # those were sums, and this optimizer begins
+        checkpoint.steps = {}  # they counted plain sums, so the optimizer starts at step 0
     return checkpoint, optimizer
 
 
@@ -102,7 +102,7 @@ def filled_encoder(path: str, encoder: KeyEncoder, saved: Mapping[str, NDArray])
 
 
 def note_rounds(checkpoint: Checkpoint, rounds: Mapping[Key, set[int]]) -> None:
-    """Let the file say so where not all is at the same round. `rounds`: of each key's chunks; 0 for never pushed."""
+    """Record in the checkpoint if chunks differ in round. `rounds`: of each key's chunks; 0 for never pushed."""
     keys: defaultdict[str, list[Key]] = defaultdict(list)
     for key, found in sorted(rounds.items(), key=lambda item: (min(item[1]), max(item[1]))):
         if max(found):
@@ -181,7 +181,7 @@ def check_states(
             f"set_optimizer({saved_by!r}, ...) first", path=path,
         )  # fmt: skip
     for key in {**checkpoint.steps, **states}:
-        summed = key in keys and not is_float(keys[key][1])  # without an optimizer
+        summed = key in keys and not is_float(keys[key][1])  # optimizers skip integer and bool keys
         if not states.get(key) and (summed or not checkpoint.steps.get(key)):
             continue
         if key not in keys:

@@ -1,7 +1,7 @@
 """What an optimizer is, as plain data (OptimizerSpec) and as a rule that a server applies (Optimizer).
 
 A worker sends a name and numbers, never code: nothing is unpickled. Built-in rules are in `optimizer/rules` and
-`optimizer/adaptive`. An own rule is a class in a module that both the worker's script and the servers import::
+`optimizer/adaptive`. A custom rule is a class in a module that both the worker's script and the servers import::
 
     @register_optimizer("clipped_sgd")
     class ClippedSgd(Optimizer[OptimizerParams]):
@@ -44,11 +44,11 @@ NOT_TAKEN: Mapping[str, str] = {
     "param_dict": MULTIPLIERS,
     "sym": MULTIPLIERS,
 }
-"""Options that are taken only where they ask for nothing (0, None), and what to do instead."""
+"""Unsupported options of MXNet, which are accepted only as 0 or None, and what to use instead."""
 
 
 class OptimizerParams(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Parameters every rule takes; an own rule derives its own struct from this one. Names are MXNet's."""
+    """Parameters every rule takes; a custom rule derives its own struct from this one. Names are MXNet's."""
 
     learning_rate: Rate = 0.01
     wd: Rate = 0.0  # weight decay
@@ -76,7 +76,7 @@ P = TypeVar("P", bound=OptimizerParams)
 class Optimizer(ABC, Generic[P]):
     """An update rule. Immutable: what changes between updates is in the state arrays and the step number.
 
-    A half-precision key is updated on its float32 master, so arrays are float32 or float64 throughout.
+    A half-precision key is updated on a float32 copy, its master, so arrays are float32 or float64 throughout.
     """
 
     Params: ClassVar[type[OptimizerParams]] = OptimizerParams
@@ -252,7 +252,7 @@ def make_spec(
 def _meet_options(options: dict[str, object], owner: str) -> dict[str, float]:
     """Take MXNet's options out of `options`; return the factors of weight decay that they ask for, by key.
 
-    `multi_precision` and `lazy_update` ask for nothing: half-precision keys always have float32 masters, and gradients
+    `multi_precision` and `lazy_update` have no effect: half-precision keys always have float32 masters, and gradients
     are never sparse. `param_idx2name` takes the decay off all parameters but those named ..._weight and ..._gamma,
     whether the keys are their names or their numbers.
     """

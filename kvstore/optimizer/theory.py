@@ -33,7 +33,8 @@ def largest_learning_rate(smoothness: float, staleness: int) -> float:
 def updates_behind(config: Config) -> int | None:
     """The bound of staleness in updates of a server, None without a bound.
 
-    Under `block` a worker may be T rounds ahead, in which every other worker makes up to 2 T + 1 updates meanwhile.
+    Under `block` the setting is S rounds. During one step of a worker, each other worker may get from S rounds behind
+    to S rounds ahead of it, which makes up to 2 S + 1 updates.
     """
     if config.staleness is None:
         return None

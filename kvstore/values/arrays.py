@@ -88,7 +88,7 @@ def flattened(array: Any, key: Key, dtype: DType, on_device: bool) -> Any:
 
 
 def check_match(template: Template, array: Any, key: Key, what: str) -> None:
-    """Raise ArrayError if an array has not its key's shape and type, which Python numbers take if they fit."""
+    """Raise ArrayError unless the array has its key's shape and dtype. Python numbers need only fit that dtype."""
     found = describe(array, key)
     if found.kind == "python":
         host_view(array, key, template.dtype)
@@ -105,7 +105,7 @@ def check_outs(outs: Iterable[tuple[Key, Iterable[Any]]], templates: Mapping[Key
         for out in arrays:
             found, template = check_writable(out, key), templates[key]
             if (found.shape, found.dtype) != (template.shape, template.dtype):
-                # A converted copy would be filled in its place, and be lost.
+                # Do not advise `astype` here: the pull would fill the temporary copy, not the user's array.
                 raise _mismatch(template, found, key, "out", f"it has to be made as {template.dtype.name}")
 
 
@@ -172,7 +172,7 @@ def write_at(out: Any, positions: NDArray, values: NDArray, key: Key) -> None:
 
 
 def like(template: Template, values: Any) -> Any:
-    """Return a new array as `template` says, writable unless it is jax's, with a copy of `values` as `write_into`."""
+    """Return a copy of `values` (NumPy or CuPy) with the library, device, shape and dtype of `template`."""
     if template.kind == "cupy":
         cupy = import_module("cupy")
         with cupy.cuda.Device(template.device):
@@ -264,6 +264,7 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
     named_dtype(found.dtype.name, key)
     if dtype is None:
         return found
+    # Floats fit only a floating-point key, and a bool key takes only bools.
     if (not is_float(dtype) and is_float(found.dtype)) or (dtype.kind == "b" != found.dtype.kind):
         raise ArrayError(f"key {key!r} holds {dtype.name}: {found.dtype.name} numbers do not fit", key=key)
     cast = found.astype(dtype)
@@ -273,7 +274,7 @@ def _numbers(value: Any, key: Key, dtype: DType | None) -> NDArray:
 
 
 def _by_protocol(array: Any) -> NDArray:
-    """Read an array of a library without a name here; CuPy reads what lies on a CUDA device."""
+    """Read an array of a library that is not in `_KINDS`; CuPy reads what lies on a CUDA device."""
     if hasattr(array, "__array_interface__") or hasattr(array, "__array__"):
         return np.asarray(array)
     on_cuda = hasattr(array, "__cuda_array_interface__")

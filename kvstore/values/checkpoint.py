@@ -3,10 +3,12 @@
 Layout: a safetensors file (readable by any tool for that format) whose tensors are named by kind and number, and whose
 metadata holds `format`, `version` and `manifest`, a JSON text that says which key each tensor belongs to and what it is
 of that key (`kvstore/values/state` has the names). The tensor `digest` holds the BLAKE2b-256 of the file, taken with
-those 32 bytes as zeros, against damage, not against forgery.
+those 32 bytes as zeros. It detects damage, but not forgery.
 
-Both kinds of stores read each other's files. Residuals lie in the file of a local store, but in files of their own,
-PATH.rankN, of a distributed one; these repeat the `save` of PATH.
+Local and distributed stores read each other's files. A local store keeps its residuals in the same file. In a
+distributed one each rank writes them to PATH.rankN, which carries the same random id (`Checkpoint.save`) as PATH.
+
+Snapshots are written during training, so their writers pause often to leave the CPU to it (`pause_budget`).
 """
 
 from __future__ import annotations
@@ -161,7 +163,7 @@ def replaced(path: Path) -> Iterator[BinaryIO]:
 
 
 def remove_drafts(folder: Path) -> None:
-    """Remove what writers left behind that were killed; nobody may be writing there. Raises OSError."""
+    """Remove the temporary files of writers that were killed. No writer may be active in `folder`. Raises OSError."""
     for draft in folder.glob(DRAFT):
         draft.unlink(missing_ok=True)
 
@@ -202,6 +204,7 @@ def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], 
             pause = min(PAUSE_PER_WORK * (time.perf_counter() - began), pause_budget)
             pause_budget -= pause
             in_a_hurry.wait(pause)
+    # Go back to the digest's tensor, which was written as zeros.
     file.seek(sum(len(frames[name]) for name in itertools.takewhile(lambda name: name != DIGEST, frames)))
     file.write(digest.digest())
 
@@ -240,7 +243,7 @@ def _read(path: Path, verify: bool, with_arrays: bool) -> Checkpoint:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
             start = 8 + int.from_bytes(file.read(8), "little")
-            if not 10 <= start <= min(size, MAX_HEADER):
+            if not 10 <= start <= min(size, MAX_HEADER):  # 8 bytes of length, then a header of at least '{}'
                 _refuse(path, "is no gradkv checkpoint, or its end is missing")
             tensors = msgspec.json.decode(file.read(start - 8), type=dict[str, dict[str, Any]])
             metadata = tensors.pop("__metadata__", {})

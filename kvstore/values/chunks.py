@@ -1,4 +1,4 @@
-"""Which elements form a chunk, and which server holds it. Pure.
+"""Which elements form a chunk, and which server holds it, in a job with S servers.
 
 Chunk i of a key lies on server (first + i) mod S. Rank 0 chooses `first` by the bytes that each server holds already;
 the other ranks ask for it. Chunks do not depend on S: results are equal for any number of servers.
@@ -24,7 +24,7 @@ def chunk_range(chunk: int, elements: int, chunk_elements: int) -> tuple[int, in
 
 
 class Placement:
-    """Where each key has its first chunk. A key stays where it is, whatever becomes of it."""
+    """Where each key has its first chunk. That never changes, even if a broadcast redefines the key."""
 
     def __init__(self, num_servers: int) -> None:
         self.first: dict[Key, int] = {}
@@ -32,14 +32,14 @@ class Placement:
         """Bytes by server."""
 
     def place(self, key: Key, sizes: Sequence[int]) -> int:
-        """Return the server of a key's first chunk. `sizes`: bytes that lie together, each on the next server.
+        """Return the server of a key's first chunk. `sizes`: the bytes of its chunks, which are dealt round-robin.
 
-        The servers that hold least get one chunk more of a new key than the others do. Place large keys first, where
-        several are known: small ones then fill the gaps.
+        If they do not divide evenly, a run of servers from the first on gets one extra chunk each. The run whose
+        fullest server holds least is chosen. Place large keys first where possible: small ones then fill the gaps.
         """
         if key not in self.first:
             servers, more = len(self.load), len(sizes) % len(self.load)
-            loads = self.load * 2
+            loads = self.load * 2  # the list twice, so that a slice can wrap around
             first = self.first[key] = min(range(servers), key=lambda first: max(loads[first : first + more], default=0))
             for chunk, size in enumerate(sizes):
                 self.load[(first + chunk) % servers] += size

@@ -42,7 +42,7 @@ _KNOWN: Mapping[DType, DType] = {dtype: dtype for dtype in DTYPES.values()}
 
 
 def stored_dtype(dtype: DType, key: Key) -> DType:
-    """Return `dtype` in native byte order; errors as `named_dtype`, whose look-up by name takes microseconds."""
+    """Return `dtype` in native byte order; raises as `named_dtype`. `_KNOWN` avoids the slow `dtype.name`."""
     return _KNOWN.get(dtype) or named_dtype(dtype.name, key)
 
 
@@ -52,7 +52,7 @@ def is_float(dtype: DType) -> bool:
 
 
 def accumulator(dtype: DType) -> DType:
-    """Return the type in which sums and master values are kept: float32 for half precision, else the type itself."""
+    """Return the type in which a store keeps sums and values: float32 for half precision, else the type itself."""
     return _WIDE.get(dtype, dtype)
 
 

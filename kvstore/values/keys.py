@@ -1,4 +1,4 @@
-"""What `key` and its companions may be: one key, a list or a mapping of them, one array or one per device.
+"""The forms of the arguments `key`, `value` and `out`: one key, a list or a mapping; one array or one per device.
 
 Mappings may be nested, as the parameters of a JAX model are: {'dense': {'bias': b}} names the key 'dense/bias'.
 Everything here checks; nothing changes. A call is normalised whole before any of it takes effect.
@@ -18,11 +18,11 @@ from kvstore.values.arrays import Template, check_match, check_outs, is_array, i
 
 T = TypeVar("T")
 LONGEST = 2048
-"""Bytes of UTF-8 in a key."""
+"""The maximum length of a key, in bytes of UTF-8."""
 SHOWN = 60
 """An error shows so many characters of something that is no key, such as an array."""
 MOST_GROUPS = 12
-"""People are shown the hundreds of keys of a model in at most so many groups."""
+"""Reports and traces show a model's keys in at most this many groups."""
 NAME_THEM = "name each mapping of a list: dict(enumerate(parameters)) does"
 _LEAST, _GREATEST = -(2**63), 2**63 - 1
 

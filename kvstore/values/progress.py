@@ -21,7 +21,7 @@ class Logged:
 
     def __init__(self) -> None:
         self.latest: dict[str, float] = {}
-        self._untold: dict[str, list[float]] = {}  # their sum and number
+        self._untold: dict[str, list[float]] = {}  # by name: [sum, count] of the values since the last `take`
         self._guard = threading.Lock()
 
     def add(self, values: Mapping[str, SupportsFloat]) -> None:

@@ -2,9 +2,9 @@
 
 Each server writes its chunks to a part such as DIR/round-400.3f2a9c1e.server-0-of-2, in the format of `save`. Where the
 workers hold the model, one of them writes it as if it were one more server. The names say how many parts there are, so
-a snapshot exists as soon as its last part does. The middle stands for the job.
+a snapshot exists as soon as its last part does. The hex digits are a hash of the job's id.
 
-What is one worker's own, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can go on
+Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can go on
 without these files, which dead workers and those on other machines do not write.
 """
 
@@ -33,7 +33,7 @@ KEPT = 2
 """Complete snapshots of a job that stay; older ones are removed."""
 
 PAUSE_BUDGET = 60.0
-"""Seconds by which writing a part may take longer, so that rounds meanwhile do not."""
+"""Seconds that the writer of a file may spend in pauses, so that it does not slow the training down."""
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
@@ -121,13 +121,13 @@ def complete(found: Mapping[Snapshot, set[int]]) -> list[Snapshot]:
 
 
 def resume_text(snapshot: Snapshot) -> str:
-    """Return what all workers have to know to go on from a snapshot, whose parts are rank 0's alone to read."""
+    """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
     user_state = read_header(snapshot.part(0)).extra.get(_USER_STATE)
     return json.dumps([str(snapshot.folder), *snapshot[1:], user_state])
 
 
 def resumed(text: str) -> tuple[Snapshot, UserState]:
-    """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is nothing such."""
+    """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is malformed."""
     try:
         folder, number, job, parts, user_state = msgspec.json.decode(text, type=tuple[str, int, str, int, object])
         return Snapshot(Path(folder), number, job, parts), check_user_state(user_state)
@@ -151,6 +151,7 @@ def latest_whole(folder: Path) -> Snapshot:
         advice = "name the folder that --snapshot-dir had, or begin anew"
         raise CheckpointError(f"{folder} holds no {'whole ' * bool(found)}snapshot: {advice}", path=str(folder))
     ranks = _undamaged_ranks(latest)
+    # Ranks are sets, so `>` means a strict superset.
     before = next(usable, None) if any(snapshot.ranks() > ranks for snapshot in found) else None
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest

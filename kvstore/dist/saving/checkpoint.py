@@ -3,9 +3,12 @@
 `DistState` writes and reads the files; `dist/saving/chunk_states` reads and writes what the servers hold of each chunk.
 
 The file PATH knows nothing of chunks and servers, so it fits any number of them. What compression has not sent yet
-belongs to workers: rank N keeps its own as PATH.rankN, with its own count of rounds. Both carry the same `save`, so
-what another save left there is recognised and left alone. PATH lies where every rank can read it: the lowest live rank
+belongs to workers: rank N keeps its own as PATH.rankN, with its own count of rounds. Both carry the same random id,
+so a file left by another save is ignored. PATH lies where every rank can read it: the lowest live rank
 writes and loads it, and the others read its header, which says what the file of their rank has to hold.
+
+Some codecs (ef21) push only the change of a gradient, an increment, and servers keep the sum of these. Such a sum is
+valid only together with the codec's state on every rank, so both are saved, or neither.
 
 Each step ends with an agreement about its outcome, so that an error on one rank is an error on all, at once.
 """
@@ -62,7 +65,7 @@ class DistState:
         self._num_workers = num_workers
 
     def save(self, path: str | PathLike[str]) -> None:
-        """Write everything. With a rank gone, what is left is saved, but of the residuals only the writer's.
+        """Write everything. If a rank is gone, only the rank that writes the shared file saves its residuals.
 
         Raises:
             CheckpointError: a file cannot be written, by this rank or another.
@@ -140,7 +143,7 @@ class DistState:
         checkpoint, rounds = read_states(self._calls, self._keys.values(), values=True, all_here=self._all_here)
         checkpoint.save, checkpoint.rounds = new_save(), self._rounds()
         if not self._all_here:
-            for arrays in checkpoint.arrays.values():  # of the increments, the lost worker's part is not saved
+            for arrays in checkpoint.arrays.values():  # sums of increments are useless without the lost rank's state
                 for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS)]:
                     del arrays[name]
             note_rounds(checkpoint, rounds)
@@ -198,7 +201,8 @@ class DistState:
             if _has_increments(header.arrays.get(key.key, ())):
                 self._check_increments(path, key.key, arrays, header.extra.get(WORKERS))
             encoder = encoders[key.key] = filled_encoder(file, key.new_encoder(), arrays)
-            # Unless every rank loads, all go on counting as they did, so that they count alike.
+            # `earlier` is the offset from this job's round to the training's. It must be equal on all ranks, so it
+            # changes only if they all load.
             encoder.earlier = rounds.get(key.key, 0) - key.round if self._all_here else key.encoder.earlier
         return encoders
 
@@ -235,8 +239,8 @@ class DistState:
 
         Args:
             act: what it returns has to be alike on all ranks.
-            otherwise: what it means for this rank that another one failed.
-            or_alone: return False where a rank is gone, and so nobody knows how the others fared.
+            otherwise: how the error's text begins if another rank failed.
+            or_alone: if a rank is gone, so that no agreement is possible, return False instead of raising.
 
         Raises:
             CheckpointError: another rank failed. Or what `act` raised here.
@@ -274,7 +278,7 @@ def check_servers(gone: Iterable[Gone]) -> None:
 
 
 def unsent_arrays(key: DistKey, increments: bool) -> Arrays:
-    """Return what the key's encoder holds; what belongs to the servers' sums of increments only with `increments`."""
+    """Return what the key's encoder holds; the state of a codec that sends increments only if `increments` is set."""
     return {
         name if name == RESIDUAL else CODEC + name: array
         for name, array in key.encoder.state().items()

@@ -30,7 +30,7 @@ def read_states(
     """Return the optimizer's arrays and steps of the keys, and the rounds at which their chunks were found.
 
     Args:
-        values: read all else that servers hold too.
+        values: also read the values, and all other arrays that the servers hold.
         all_here: no worker is out, so all have stopped pushing, and there is no round to wait for.
     """
     checkpoint, rounds = Checkpoint(), {}
@@ -69,6 +69,7 @@ def write_key(calls: Calls, key: DistKey, arrays: Arrays, step: int | None, earl
     """Give the servers those arrays of a key that belong there; see `WriteState`.
 
     An optimizer that gets no state starts afresh. Without a step the value alone is set, and nothing else changes.
+    `step` counts the optimizer's updates, and `earlier` the rounds of the training that this job has not counted.
     """
     flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
 

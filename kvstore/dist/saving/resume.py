@@ -1,11 +1,12 @@
 """How a job that `launch --resume` started goes on: keys get what the snapshot has of them as the script makes them.
 
 The script is the one that began the training. Rank 0 alone reads the snapshot, and gives the servers its values in
-place of those that the script gives to `init`, or to the first `broadcast` of a key. Masters and the optimizer's state
-follow once the script has set its optimizer. No round is complete without rank 0, so none comes in between. Keys that
-were never pushed are in no snapshot: they get what the script gives them. So do sums of gradients.
+place of those that the script gives to `init`, or to the first `broadcast` of a key. The optimizer's state and its
+full-precision master values follow once the script has set its optimizer. No round can complete before that, since it
+needs rank 0's push. A snapshot has no value for keys that were never pushed, or that only hold a sum of gradients:
+these get the script's values.
 
-Each rank reads the file that it wrote itself, if there is one.
+Each rank also reads its own file of the snapshot, with its residuals, if there is one.
 """
 
 from __future__ import annotations
@@ -57,11 +58,11 @@ class Resumption:
         self._made: dict[Key, DistKey] = {}
         """Keys that have their values, but wait for an optimizer."""
         self._restored: list[tuple[DistKey, Arrays]] = []
-        """The optimizer's state, until the first push: a `Trainer` sets its optimizer again when it knows the batch."""
+        """Optimizer state, kept until the first push: torch's `Trainer` resets it once it knows the batch size."""
         self._has_pushed = False
 
     def kept_state(self, name: str, replicated: bool) -> NDArray | None:
-        """Return what `DistStore.keep` does."""
+        """Return the bytes that a binding saved under this name by `DistStore.keep`, or None."""
         if not replicated:
             self._warn_of_missing_file()
         return (self._saved.arrays if replicated else self._per_rank).pop(name, {}).get(VALUE)
@@ -79,7 +80,7 @@ class Resumption:
         return found
 
     def restore(self, values: Mapping[DistKey, Any]) -> None:
-        """Take up what else the snapshot has of new keys with these values; servers wait for their optimizer.
+        """Restore the residuals of new keys, and their state on the servers unless its optimizer is not set yet.
 
         Raises:
             CheckpointError: it is the state of another optimizer.
@@ -119,11 +120,11 @@ class Resumption:
             return
         if self._optimizer is not None:
             if self._has_pushed or spec.name != self._saved.optimizer_name:
-                return  # a later one begins with fresh state, as ever
+                return  # a later optimizer begins with fresh state, as in any job
             for key, state in self._restored:
                 self._write(key, state)
             if spec.params["learning_rate"] != self._optimizer.spec.params["learning_rate"]:
-                return  # the script has chosen another one since
+                return  # the script has changed the learning rate since, and its choice wins
         self._optimizer = create_optimizer(spec)
         try:
             self.restore({})

@@ -3,8 +3,9 @@
 A step is over when a key is about to be pushed for the next time. All ranks count the same rounds, so what this worker
 has pushed of each key until then is the same moment for all of them, and for keys that are not pushed at every step.
 
-The other workers write what is their own at that moment, so the snapshot is announced a round earlier. Servers pass
-that on ahead of the values of this round: whoever has pulled them knows.
+That worker, the lowest live rank, leads. The others follow: they save their own state at the same moment, so the
+snapshot is announced a round earlier. Servers forward the announcement ahead of that round's values, so every worker
+that has pulled them has it.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ from kvstore.values.state import VALUE
 log = logging.getLogger("kvstore")
 
 SHORTEST_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0
-"""Seconds between two snapshots, unless the user says after how many rounds. Within these bounds, each megabyte of
-values makes it a second: a failure costs the rounds since the last snapshot, and a small model is cheap to write."""
+"""Seconds between two snapshots, unless the user says after how many rounds. Within these bounds, it is one second per
+megabyte of values: a failure costs the rounds since the last snapshot, and a small model is cheap to write."""
 WRITING = 600.0
 """Seconds beyond the usual that servers have to write their files."""
 
@@ -72,7 +73,7 @@ class Snapshots:
         self._writers: list[threading.Thread] = []
 
     def keep(self, name: str, copy: Callable[[], NDArray], replicated: bool) -> None:
-        """See `DistStore.keep`."""
+        """Add what `copy` returns to every snapshot. If it is `replicated` on all ranks, only the leader writes it."""
         if self._on:
             (self._replicated if replicated else self._per_rank)[name] = copy
             self._machine.member.holds_model |= replicated
@@ -122,7 +123,7 @@ class Snapshots:
             self._calls.start("announcing a snapshot", to_all_servers(self._num_servers, message))
 
     def _warn_of_endless_step(self, key: Key) -> None:
-        """A resumed job finds its place by the round, so there can be no second snapshot of the same one."""
+        """Warn if pushes go on while the highest round stands still: there can be only one snapshot per round."""
         if key in self._pushed_in_step and time.monotonic() > self._step_began + 2 * LONGEST_INTERVAL:
             self._step_began = math.inf
             log.warning(
@@ -187,7 +188,7 @@ class Snapshots:
 
 
 def _logging_failure(number: int, act: Callable[[], object]) -> None:
-    """Training does not depend on a snapshot, so it goes on."""
+    """Call `act`, and only log its error: a failed snapshot must not stop the training."""
     try:
         act()
     except KVStoreError as error:
