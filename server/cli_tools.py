@@ -151,7 +151,7 @@ def bench_codec(array: Path | None, bandwidth: str, chosen: tuple[str, ...], **o
 
 
 def _in_units(**units: float) -> Callable[[str], float]:
-    """Return what reads a number with one of these units; without any it has the first."""
+    """Return a parser for a number with one of these units. The first unit is the default."""
 
     def amount(text: str) -> float:
         found = re.fullmatch(rf"(\d+\.?\d*|\.\d+) ?({'|'.join(units)})?", text.lower())

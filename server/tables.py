@@ -21,8 +21,8 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def remark(text: str) -> str:
-    """Return what the command says beside its output, on terminals broken at words. Lines that begin with spaces stay
-    whole: they are commands to copy.
+    """Return a message for standard error, prefixed with the command's name and word-wrapped on terminals. Indented
+    lines are not wrapped: they are commands to copy.
     """
     text = f"kvstore-server: {text}"
     if not sys.stderr.isatty():  # programs look for whole lines
@@ -38,7 +38,7 @@ def console(*, stderr: bool = False) -> Console:
 
     columns = shutil.get_terminal_size().columns
     width = columns if os.environ.get("COLUMNS") else min(columns, WIDTH)
-    # No markup: an address like tcp://[::1]:80 is none.
+    # Markup is off, so that brackets, as in tcp://[::1]:80, are printed as they are.
     return Console(markup=False, highlight=False, width=width, stderr=stderr)
 
 

@@ -33,15 +33,15 @@ _OUTSIDE = "192.0.2.1"
 def bind_endpoints(config: Config) -> list[str]:
     """Return where a scheduler (root_uri, root_port) or a server (advertised host, `port`; ipc) has to listen.
 
-    Raises AddressError: the host cannot be found, or is not loopback while `insecure` is off. ParameterError: `port` is
-    malformed.
+    Raises AddressError: the host cannot be found, or is not loopback and the job neither has a secret nor is
+    `insecure`. ParameterError: `port` is malformed.
     """
     if config.role is Role.SCHEDULER:
         host = resolve(config.bind_host, config.role) if config.bind_host else scheduler_host(config)
         hosts = [_allowed(host, config)]
         named_itself = _bare(config.root_uri).lower() == socket.gethostname().lower()
         if named_itself and not _is(host, "is_loopback") and not _is(host, "is_unspecified"):
-            hosts.append("127.0.0.1")  # where processes of this host look that were not told `insecure`
+            hosts.append("127.0.0.1")  # local processes without `insecure` take our host name for loopback
         return [join_tcp(host, str(config.root_port)) for host in hosts]
     endpoints = []
     if config.transport is not TransportName.IPC:
@@ -169,7 +169,7 @@ def host_fingerprint() -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Is this an address, or the name, of this machine for itself alone?"""
+    """Return whether `host` is a loopback address or 'localhost'."""
     return _bare(host).lower() == "localhost" or _is(host, "is_loopback")
 
 
@@ -213,7 +213,7 @@ def _allowed(host: str, config: Config) -> str:
 
 
 def _reaches_out(config: Config) -> bool:
-    """May this process listen beyond its machine? Others of its job may not have been told `insecure`."""
+    """Return whether this process may listen on addresses other than loopback."""
     return config.insecure or bool(config.secret)
 
 
@@ -243,7 +243,7 @@ def _is(host: str, property_name: str) -> bool:
         return False
 
 
-_SIOCGIFADDR = 0x8915
+_SIOCGIFADDR = 0x8915  # the ioctl that reads an interface's IPv4 address into bytes 20 to 23 of a struct ifreq
 _IF_INET6 = Path("/proc/net/if_inet6")
 
 

@@ -1,4 +1,4 @@
-"""ZeroMQ's own connections: what it tells of them, what Linux knows of them, and how much they buffer."""
+"""The TCP connections under ZeroMQ's sockets: their events, Linux's statistics on them, and their send buffers."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ import zmq
 Socket: TypeAlias = "zmq.Socket[bytes]"
 HAS_TCP_INFO = sys.platform == "linux"
 BUFFER = 128 << 10
-"""Bytes that a connection to a near machine may have waiting in the system: it sends them in 1 ms at 1 Gbit/s."""
+"""Size in bytes of the send buffer of a connection to a nearby host: 1 ms of data at 1 Gbit/s."""
 NEAR = 0.001
-"""Seconds to a near machine and back. Beyond, so small a buffer would slow a connection down."""
+"""A host is nearby if a round trip takes fewer seconds than this. On longer paths, `BUFFER` would limit the speed."""
 _SENT_AT, _HEARD_AT, _RECEIVED_AT, _WAITING_AT, _ROUND_TRIP_AT = 44, 52, 128, 144, 148
 """Where Linux's struct tcp_info has tcpi_last_data_sent and tcpi_last_data_recv, in milliseconds, tcpi_bytes_received,
 tcpi_notsent_bytes, and tcpi_min_rtt, in microseconds."""
 
 
 def watch(socket: Socket, events: int) -> Any:
-    """A socket that tells of events. Without a limit: ZeroMQ's own thread would wait for its reader at the limit."""
+    """Return a monitor socket for `events`. Its queue is unbounded, since a full one would block ZeroMQ's thread."""
     endpoint = f"inproc://events-{secrets.token_hex(8)}"
     socket.monitor(endpoint, events)
     monitor = socket.context.socket(zmq.PAIR)
@@ -58,7 +58,7 @@ def cut(connection: stdlib_socket.socket) -> None:
 
 
 def stillness(connection: stdlib_socket.socket) -> tuple[float, float]:
-    """Seconds since something was sent, while something waits to be, else 0; and seconds since something came.
+    """Return the seconds since data was last sent (0 if none is waiting), and since data was last received.
 
     Raises OSError for other than TCP.
     """
@@ -67,7 +67,7 @@ def stillness(connection: stdlib_socket.socket) -> tuple[float, float]:
 
 
 def received_bytes(connection: stdlib_socket.socket) -> int:
-    """All that has arrived. Raises OSError for other than TCP."""
+    """Return how many bytes the connection has received. Raises OSError for other than TCP."""
     facts = connection.getsockopt(stdlib_socket.IPPROTO_TCP, stdlib_socket.TCP_INFO, _RECEIVED_AT + 8)
     return int.from_bytes(facts[_RECEIVED_AT:], sys.byteorder)
 
@@ -76,8 +76,8 @@ def share_link(descriptor: int) -> None:
     """Let a new connection to a near machine buffer little, so that all connections of a slow link advance alike.
 
     TCP gives a connection that has more on its way a larger share of the link. Between servers and workers the one that
-    gets least decides when a round ends, and other links are idle until then. BBR, which some systems have as
-    their rule for congestion, keeps shares uneven even so: such a connection gets Linux's usual rule in its place.
+    gets least decides when a round ends, and other links are idle until then. The congestion control BBR keeps shares
+    uneven even with small buffers, so it is replaced by CUBIC, Linux's default.
     """
     if not HAS_TCP_INFO:
         return
@@ -90,7 +90,7 @@ def share_link(descriptor: int) -> None:
         if connection.getsockopt(*congestion, len(b"bbr")) == b"bbr":
             try:
                 connection.setsockopt(*congestion, b"cubic")
-            except OSError:  # it may be for root only; its forerunner never is
+            except OSError:  # CUBIC may be restricted to root; Reno is always allowed
                 connection.setsockopt(*congestion, b"reno")
 
 

@@ -2,9 +2,9 @@
 
     worker ── Register ─▶ coordinator      until everybody is there; Waiting tells for whom it waits
            ◀── Start ──                    rank, settings, whom to get the model from
-    worker ── Fetch ──▶ source worker      init: rank 0's values, handed on; a joiner: a model of now
+    worker ── Fetch ──▶ source worker      for rank 0's initial values; a late joiner gets a current model
            ◀── Model ──
-    worker ── Ready ──▶ coordinator        the model's schema is closed; rounds begin when all have the same
+    worker ── Ready ──▶ coordinator        it has all its keys; rounds begin when all have the same ones
            ◀── Round ──                    this round's peer
     worker ◀─ Exchange ─▶ worker           the selected elements of both; each answers the other's with Exchanged
     worker ── RoundEnd ──▶ coordinator     how it went, and how fast; the next Round follows when all have told
@@ -12,19 +12,19 @@
            ◀── Gather ──                   its place in a tree of workers, along which models are summed
     worker ── Fetch ──▶ child worker       answered by Model, the sum of the models below
     worker ── Fetch ──▶ parent worker      answered by Model, the mean of all
-           ◀── Agreed ──                   all who wait have the same final model; a Ready after it: trains on
+           ◀── Agreed ──                   all who wait have the same final model; to train on, send Ready again
 
 Workers answer each other at the address that they listen on, which the coordinator tells. They give signs of life by
 `Beat`, answered by a `Roster` of those that are out (also sent at once to those who may wait for one of them), and
 close with `Leave`. What is lost on the way is made up for by repeats:
 
-- Whoever has not told its RoundEnd gets the Round again after two beats. If it has told, it tells again; if the
-  exchange has not begun, the new Round takes the place of the old one (it may have no peer any more). Every Round is
+- A Round that is unanswered after two heartbeats is sent again. A worker that has answered it repeats its RoundEnd.
+  If the exchange has not begun, the new Round replaces the old one (it may have no peer any more). Every Round is
   answered before the next one comes.
-- Whoever has not told the attempt of its Gather in a Finish gets it again after a beat.
+- A Gather is repeated at each heartbeat until the worker confirms it by a Finish with the same `attempt`.
 - A Failed with PeerLostError of role `scheduler` says that the coordinator does not know the sender (any more), or
-  ends: Register again, after a pause, with job, rank and round; after `Start`, repeat what was told last, Ready or
-  Finish.
+  is shutting down. After a pause the worker registers again with its job, rank and round. After `Start` it repeats its
+  last Ready or Finish.
 - A worker that trains no more refuses exchanges, with Exchanged and a failure, and answers a Round as idle.
 """
 
@@ -96,7 +96,7 @@ class Speed(Entry, frozen=True):
 
 
 class RoundEnd(Tagged, frozen=True, kw_only=True, tag="round_end"):
-    """How a round went. `distance`: mean square difference of the exchanged elements. `loss`: what the user told."""
+    """How a round went. `distance`: mean square difference of the exchanged elements. `loss`: the training loss."""
 
     rank: Rank
     round: Count
@@ -118,7 +118,7 @@ class Result(Entry, frozen=True, order=True):
 class Finish(PatientRequest, frozen=True, kw_only=True, tag="finish"):
     """This worker trains no more. It waits `timeout` seconds for the final model, 0: not at all.
 
-    Repeated until `Agreed` or Failed comes, and told anew when the worker has entered again. `schema`: as in Ready.
+    Repeated until `Agreed` or Failed comes, and also after the worker has registered again. `schema`: as in Ready.
     `round`: of its model. `attempt`: of the last Gather that it got. `result`: the final model that it has.
     """
 
@@ -134,7 +134,7 @@ class Gather(Tagged, frozen=True, kw_only=True, tag="gather"):
 
     `sums`: each asks its `children` for their sums, adds its own model, and hands the sum to the parent; the root
     divides by the number of models. Otherwise the root hands down the final model that it has, `result`, or its own
-    model. A higher `attempt` takes the place of the one before, of which a worker was lost. `undo`: as in Round.
+    model. If a worker of the tree is lost, a higher `attempt` replaces this one. `undo`: as in Round.
     """
 
     attempt: Count
@@ -181,7 +181,7 @@ class ModelEntry(Entry, frozen=True):
 class Model(Tagged, frozen=True, kw_only=True, tag="model"):
     """Whole values. `round`: after which round; `sequence`, `attempt`: of the Fetch that it answers.
 
-    `models`: these are sums of so many models, as float64, of the keys whose values are exchanged.
+    If `models` is set, the values are float64 sums over that many models, and only of the keys that are exchanged.
     """
 
     sequence: Count = 0
@@ -223,6 +223,8 @@ class GossipStatus(Entry, frozen=True):
     """What the coordinator knows. `speeds`: bytes/s between live workers, in the order of `ranks`; -1: unknown.
 
     `distance`: mean square difference of exchanged elements in the last round, which tells how far models are apart.
+    Links faster than `threshold` are preferred. `asymmetric_exchanges` were completed by one side only, and undone.
+    `partitioned`: some workers cannot reach each other, even indirectly.
     """
 
     round: Count

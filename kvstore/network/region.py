@@ -1,9 +1,9 @@
 """Memory that processes of one user on one host share: one writes, the others read it where it lies.
 
-A region is a file without a name (memfd) with a table and equal slots. The table has a byte per slot in each row, and a
-row per reader: the writer sets the byte to LEFT when it hands the slot to that reader, the reader to READ when it gets
-the message, and to 0 once nothing refers to the slot any more. So nobody waits for a lock. A reader takes a row by
-locking that byte of the file, which the system unlocks when the memory is not mapped any more.
+A region is a file without a name (memfd) with a table and equal slots. The table has a row per reader, and in each row
+a byte per slot. The writer sets the byte to LEFT when it leaves a frame in the slot for that reader. The reader sets it
+to READ when it gets the message, and to 0 once nothing refers to the slot any more. So nobody waits for a lock. A
+reader claims row r by locking byte r of the file; the system unlocks it when the memory is unmapped.
 
 What was never written takes no memory, and a slot that was written goes on to hold frames of about that size, so the
 region grows only to what was in use at once: under way, or kept by a server as the value of a key.
@@ -32,7 +32,7 @@ READERS = 64
 SLOTS = 4096
 _TABLE_BYTES = READERS * SLOTS
 LEFT, READ = 1, 2
-_NEW = np.uint8(255)  # the kind of a slot that was never used, and so takes no memory
+_NEW = np.uint8(255)  # the size class (see `Region._kinds`) of a slot that was never used, and so takes no memory
 _SEALS = 1 | 2 | 4
 """F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW of fcntl(2): a reader would not survive a file that shrinks."""
 
@@ -61,10 +61,10 @@ class Region:
         self._start = _address(self._bytes) + _TABLE_BYTES
         self._rows = 1  # the first row is our own: arrays that are in use here
         self._kinds = np.full(SLOTS, _NEW)
-        """Of each slot the largest frame that lay there: the binary logarithm of its pages, rounded up."""
+        """The size class of each slot: log2 of the pages of the largest frame that it has held, rounded up."""
 
     def admit(self, row: int) -> None:
-        """Take note of the reader that took this row, and free what it was left before: those messages were lost."""
+        """Register the reader of this row. Frames that it has not read are freed, since their messages were lost."""
         if not 0 < row < READERS:
             raise ValueError(f"no row {row}, there are {READERS}")
         self._rows = max(self._rows, row + 1)
@@ -98,7 +98,7 @@ class Region:
         return slot
 
     def _free(self, size: int) -> int | None:
-        """A slot that nobody uses: of those that have held about as much before, else a new one, else any.
+        """Return a free slot: one of the same size class if possible, else a never used one, else the smallest.
 
         If large frames went to any slot, each would keep the memory of the largest that ever lay there.
         """
@@ -143,7 +143,7 @@ class SharedView:
         import fcntl
 
         _check_system()
-        path = _check_name(process, file, token)  # to open some other file might do something
+        path = _check_name(process, file, token)  # check first: opening another file could have side effects
         opened = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             _check_name("self", opened, token)
@@ -157,7 +157,7 @@ class SharedView:
             os.close(opened)
         self._slot_bytes = (self._bytes.size - _TABLE_BYTES) // SLOTS
         self._row = self._bytes[self.row * SLOTS : (self.row + 1) * SLOTS]
-        self._row[:] = 0  # of a reader that has ended
+        self._row[:] = 0  # release what an earlier reader of this row still held
         self._owner = os.getpid()
         self.token = token
 
@@ -176,7 +176,7 @@ class SharedView:
         return data.data
 
     def _release(self, slot: int) -> None:
-        if os.getpid() == self._owner:  # as above
+        if os.getpid() == self._owner:  # a forked child must not free its parent's slots
             self._row[slot] = 0
 
 

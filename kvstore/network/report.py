@@ -1,6 +1,6 @@
-"""What a process tells of itself with its signs of life: counters since it joined, from which people see how it does.
+"""The statistics that a process sends with its heartbeats, for monitoring only.
 
-Nobody decides anything by these numbers, and a report that is lost does no harm: the next one has all that it had.
+The counters run from when the process joined, so the next report makes up for one that is lost.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from kvstore.terms import Count, Entry
 class KeyGroup(Entry, frozen=True):
     """Keys whose names begin alike, as one worker pushed them. `codec`: of most of their bytes.
 
-    `sent_share`: of their elements, those that were sent as something else than zero. `unsent`: the norm of what the
-    codec has left for later, over that of a gradient.
+    `sent_share` is the fraction of their elements that were sent as nonzero. `unsent` is the norm of the residual
+    divided by that of a gradient.
     """
 
     name: str
@@ -25,13 +25,13 @@ class KeyGroup(Entry, frozen=True):
 
 
 class Report(Entry, frozen=True):
-    """A worker's counters; of a server only `staleness`, as in `Status`.
+    """A worker's counters. A server fills in only `staleness`: pairs of an age in updates and a number of pushes.
 
-    `seconds`: since it joined. Of them its program could do nothing but wait for `wait_seconds`, and encoded for
-    `encode_seconds`; a push was on its way for `push_seconds`, whatever the program did meanwhile. `sent`: bytes of
-    pushes by codec, which raw take `raw_bytes`; values came as `pulled_bytes`, which raw take `raw_pulled_bytes`.
-    `only_zeros`: its gradients of late. `logged`: by name, the mean of what the user logged since the report before.
-    `groups`: told by one worker for all.
+    Of the `seconds` since it joined, the worker was blocked for `wait_seconds` and encoded for `encode_seconds`. A push
+    was in flight for `push_seconds`, which may overlap both. `sent` has the pushed bytes by codec; `raw_bytes` and
+    `raw_pulled_bytes` are what pushes and pulls would take uncompressed. `only_zeros`: its recent gradients were all
+    zero. `logged`: by name, the mean of what the user logged since the previous report. Only the lowest live rank
+    reports `groups`.
     """
 
     seconds: float = 0.0

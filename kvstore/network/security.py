@@ -1,6 +1,6 @@
 """Who may connect: ZeroMQ's CURVE mechanism, with keys that follow from a secret that all processes of a job share.
 
-The secret is KVSTORE_SECRET. Without it, connections within this machine use one of the user, which is made on first
+The secret is KVSTORE_SECRET. Without it, connections within this machine use a per-user secret, which is made on first
 use and kept in a file that only this user can read. A stranger cannot even begin a handshake, and an impostor that
 listens in place of the true scheduler learns nothing. What is sent is encrypted, too.
 """
@@ -39,13 +39,13 @@ FILE = "secret"
 _SIZE = 32
 REPORT_EVERY = 10.0  # seconds between two lines about refused connections
 MOST_UNPROVEN = 64
-"""Connections at a time that have not proven yet to know the secret: ZeroMQ stores up to a frame, 4 MB, of each.
+"""How many connections may be waiting for their handshake. ZeroMQ buffers up to a frame (4 MB) for each.
 
-Whoever holds that many keeps others from joining; without a bound he could do so with all descriptors of the process.
+An attacker who holds that many keeps others from joining, but cannot use up the file descriptors of the process.
 """
 INSPECT_EVERY = 0.1  # seconds
 ROOM = 32 << 20
-"""Bytes that may have arrived of a connection beyond the longest message: some wait in the system."""
+"""Bytes allowed on top of the longest message, since a connection's count includes data still in kernel buffers."""
 HANDSHAKE_LIMIT = 30.0  # seconds after which ZeroMQ closes a connection that had no handshake (ZMQ_HANDSHAKE_IVL)
 
 _ADMITTED, _REFUSED = zmq.EVENT_HANDSHAKE_SUCCEEDED, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -136,7 +136,7 @@ def admit(socket: Socket, secret: str) -> None:
 def identify(socket: Socket, secret: str) -> None:
     """Let the socket connect to those who know `secret`, and only to them; '' for those who let everyone in."""
     if secret:
-        public, private = zmq.curve_keypair()  # says nothing: what counts is to know the other end's
+        public, private = zmq.curve_keypair()  # any pair will do: knowing the listener's public key is the proof
         socket.setsockopt(zmq.CURVE_SERVERKEY, zmq.curve_public(zmq.utils.z85.encode(_private_key(secret))))
         socket.setsockopt(zmq.CURVE_PUBLICKEY, public)
         socket.setsockopt(zmq.CURVE_SECRETKEY, private)
@@ -145,7 +145,7 @@ def identify(socket: Socket, secret: str) -> None:
 def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[str, str] | None:
     """Return why the process at an advertised endpoint does not let us in, and what to do; None if it does.
 
-    It says nothing and closes the connection. So does a proxy whose scheduler is not up yet, so try again later.
+    A refusal shows only as a closed connection. A proxy whose scheduler is not up yet looks the same, so retry later.
     Also None if nobody is there within `seconds`. Raises AddressError as `choose_endpoint`.
     """
     chosen = choose_endpoint(endpoint, config)
@@ -182,12 +182,12 @@ class Visitors:
         self._read_until: dict[int, int] = {}  # how much had arrived by the last message that was complete
         self._peers: dict[int, Any] = {}  # addresses by descriptor, None once it was cut
         self._unproven: dict[int, float] = {}  # when those were accepted that have had no handshake yet, oldest first
-        self._failed = False
+        self._failed = False  # a handshake has just failed, so the next disconnection is a refusal
         self._next_look = 0.0
         self._refusals, self._crowds = Throttle(REPORT_EVERY), Throttle(REPORT_EVERY)
 
     def read(self) -> None:
-        """Take what is there. ZeroMQ names the failure, then the connection that ends with it.
+        """Handle pending events. ZeroMQ reports a failed handshake first, and names its connection in the next event.
 
         It does not name the connection whose handshake succeeded: we take the newest, since handshakes are quick. A
         wrong guess is forgotten after `HANDSHAKE_LIMIT`. A peer of another protocol causes no event but its end.

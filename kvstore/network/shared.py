@@ -1,17 +1,17 @@
 """A transport whose large frames travel through shared memory where both ends are on one host.
 
-It goes around another transport, which carries everything else. Messages of its own begin with a msgpack array, where
+It wraps another transport, which carries everything else. Messages of its own begin with a msgpack array, where
 others have a map:
 
-    Offer             here is my region; sent to whom we connect to, whenever we do, and in return
+    Offer             here is my region; sent on every connect and reconnect, and in answer to the peer's offer
     Accept            I have opened it and read by this row of its table: from now on you may leave frames there
     Placed, rest...   a message, its header and where each payload frame lies: in a slot, or in `rest`
 
 A process that cannot open the other's region (of another user or namespace) declines, and nothing changes. A frame
-that finds no free slot travels as ever.
+that finds no free slot travels in the message.
 
-A lost connection takes messages along whose frames lie in slots. These are free again once the other side has accepted
-anew: by then it reads nothing more from the old connection, or only under a name that nobody knows.
+Messages that are lost with a connection leave their slots occupied. These are freed when the peer sends `Accept` again:
+by then it ignores whatever still arrives on the old connection.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class SharedTransport(WrappingTransport):
                     payload = [rest.pop() if slot == INLINE else view.read(slot, size) for slot, size in places]
                     return frames if rest else [bytes(header), *payload]
                 case Offer(token=token) if self._region is not None and token == self._region.token:
-                    return frames  # our own: its sender could free what others read
+                    return frames  # our own offer, echoed: accepting would let the sender free slots in use
                 case Offer(token=token) as offer:
                     if sender not in self._views or self._views[sender].token != token:
                         self._views[sender] = SharedView(offer.process, offer.file, token)

@@ -1,6 +1,6 @@
-"""What a transport is, and one that keeps another one to a rate.
+"""The interface of transports, and a wrapper that limits a transport's bandwidth.
 
-`network/zmq` carries real jobs, `network/shared` goes around it within one machine, and `tests/simulator/transport.py`
+`network/zmq` carries real jobs, `network/shared` adds shared memory to it, and `tests/simulator/transport.py`
 carries simulated jobs.
 """
 
@@ -53,7 +53,7 @@ Arrived = tuple[str, list[Frame]]
 
 
 class WrappingTransport:
-    """What transports share that go around another one."""
+    """Base class of transports that wrap another one."""
 
     def __init__(self, inner: Transport) -> None:
         self.node = inner.node
@@ -80,7 +80,7 @@ class PacedTransport(WrappingTransport):
         self._rate, self._clock = rate, clock
         self._out: deque[tuple[float, str, Sequence[Frame]]] = deque()
         self._in: deque[tuple[float, Arrived]] = deque()
-        self._out_free = self._in_free = clock()
+        self._out_free = self._in_free = clock()  # when each direction of the link is next idle
 
     def connect(self, name: str, endpoint: str) -> None:
         """Connect; what was sent to an earlier endpoint of that name leaves at once."""

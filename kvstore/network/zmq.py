@@ -19,7 +19,7 @@ import tempfile
 from collections.abc import Sequence
 
 import zmq
-import zmq.utils.garbage  # its exit handler frees what is being sent: loaded now, it runs after that of our stores
+import zmq.utils.garbage  # imported early so that its exit handler, which frees frames, runs after our stores'
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError
@@ -30,9 +30,9 @@ from kvstore.terms import Frame
 
 _COPY_BELOW = 144 << 10
 _BATCH = 16
-"""Messages taken from one socket before the others get their turn, and at most that many sockets' worth per receive."""
+"""The most messages that one `receive` takes from a socket, so that the other sockets get their turn."""
 _RECONNECT_MS, _RECONNECT_MAX_MS = 20, 1000
-_CONNECT_MS = 3500  # then an attempt begins anew: TCP itself tries ever more rarely, and finds a mended link late
+_CONNECT_MS = 3500  # restart a connection attempt after this: TCP's backoff would notice a repaired link late
 _LONGEST_FOLDER = 107 - len("/kvstore-12345678/socket")  # a socket's path has at most 107 bytes
 _UNREACHABLE = (zmq.EHOSTUNREACH, zmq.EAGAIN)
 _NOT_LOCAL = (errno.EADDRNOTAVAIL, errno.ENODEV)
@@ -53,9 +53,9 @@ class ZmqTransport:
     """
 
     def __init__(self, config: Config, node: str = "", watch: bool = False, longest_frame: int = 0) -> None:
-        """`watch`: tell in `broken` of lost connections, and let them buffer little: two more sockets for each.
+        """`watch`: monitor outgoing connections, for `broken` and `share_link`; each then takes two more sockets.
         `longest_frame`: bytes beyond which a frame ends its connection; 0: as the settings' limits say."""
-        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # 00 is ZeroMQ's own
+        self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # ZeroMQ reserves 00...
         self._config = config
         self._frame_limit = config.limits.frames
         self._longest_frame = longest_frame or max(config.limits.frame, config.limits.header)
@@ -65,8 +65,8 @@ class ZmqTransport:
         self._visitors: Visitors | None = None
         self._dealers: dict[str, zmq.Socket[bytes]] = {}
         self._endpoints: dict[str, str] = {}
-        """By name, what was chosen at `connect`. Choosing again may fail: the ipc socket of a process goes with it, and
-        name services have their troubles."""
+        """The endpoint that `connect` chose for each name. Choosing again could fail: an ipc socket disappears with its
+        process, and DNS may be down."""
         self._names: dict[object, str] = {}
         self._watch = watch
         self._monitors: dict[zmq.Socket[bytes], str] = {}
@@ -124,7 +124,7 @@ class ZmqTransport:
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
         """Queue a message; large frames are not copied, and must not change any more.
 
-        For a name given to `connect` it waits until the peer can be reached.
+        A message to a name given to `connect` stays queued until the peer can be reached.
         """
         self._check_usable()
         _check_sendable(frames)
@@ -218,7 +218,7 @@ class ZmqTransport:
                 frames.append(frame.bytes)  # the header: small, and msgpack wants bytes
                 if self._visitors is not None:  # only messages that came to the ROUTER have no frame yet
                     self._visitors.complete.add(frame.get(_FROM))
-            elif len(frames) <= limit:  # one too many is kept, for the error that tells; a million are not
+            elif len(frames) <= limit:  # keep one frame over the limit, so that `Wire` refuses the message
                 frames.append(frame.buffer)
 
     def _open(self, kind: int) -> zmq.Socket[bytes]:
@@ -227,7 +227,7 @@ class ZmqTransport:
         options: dict[int, int | bytes] = {
             zmq.IDENTITY: bytes.fromhex(self.node),
             zmq.LINGER: 0,
-            zmq.SNDHWM: 0,  # a ROUTER drops messages at its mark; credits bound what is in flight
+            zmq.SNDHWM: 0,  # a ROUTER drops messages at its high-water mark; credits bound what is in flight
             zmq.RCVHWM: 0,  # ZeroMQ 4.3.5 aborts the process when a peer that beats dies while the mark holds it back
             zmq.TCP_MAXRT: _milliseconds(config.dead_after),  # a peer that stops reading must not fill our memory
             zmq.CONNECT_TIMEOUT: _CONNECT_MS,
@@ -235,7 +235,7 @@ class ZmqTransport:
             zmq.RECONNECT_IVL_MAX: _RECONNECT_MAX_MS,
         }
         if kind == zmq.DEALER:
-            # Beaten by ZeroMQ's own thread: a stopped process is cut off after dead_after / 2, a busy one never.
+            # ZeroMQ's thread sends heartbeats: a stopped process is cut off after dead_after / 2, a busy one never.
             # A ROUTER must not beat: ZeroMQ 4.3.5 aborts the process when it beats on a connection that was replaced
             # (ROUTER_HANDOVER) and then reset. `Visitors` cuts those whose beats do not come.
             silent = config.dead_after / 2
@@ -309,7 +309,7 @@ os.register_at_fork(after_in_child=_count_fork)
 
 
 def _check_sendable(frames: Sequence[Frame]) -> None:
-    """An error in the middle of a message would glue the next one to it, so what can go wrong is asked before."""
+    """Check frames before any is sent: after an error in mid-message, the next message would be appended to it."""
     if not frames:
         raise ValueError("a message has at least one frame")
     for frame in frames:

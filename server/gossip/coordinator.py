@@ -158,7 +158,7 @@ class Coordinator(Membership):
         worker = self._keep(process)
         if register.job:
             worker.round = max(worker.round, register.round)
-            if register.round > self.training.round:  # began after the last note in the journal; maybe the next one too
+            if register.round > self.training.round:  # the journal was behind, and one more round may have begun
                 self.training.round = register.round + 1
         worker.phase = Phase.PREPARING
         self.training.waiting.discard(worker.rank)  # it may still tell how its round went

@@ -76,7 +76,7 @@ class Gathering:
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []
 
     def leave(self, rank: int) -> None:
-        """Note that a worker is out, or trains on. What was to pass by way of it needs another attempt."""
+        """Note that a worker is out, or trains on. If it was in the tree, the attempt is abandoned."""
         self.calls.pop(rank, None)
         self.results.pop(rank, None)
         if rank in self.tree:
@@ -89,6 +89,7 @@ class Gathering:
         if not self.calls or self.tree:
             return []
         newest = max([*self.results.values(), *([self.final] if self.final else [])], default=None)
+        # Callers that have not trained since the newest final model must get that one; at once, if users have it.
         served = [rank for rank in sorted(self.calls) if newest and self.calls[rank].round <= newest.round]
         if training and now < self.deadline and not (served and newest == self.final):
             return []
@@ -115,6 +116,7 @@ class Gathering:
         return result is not None and (result == told.result or result.attempt == told.attempt)
 
     def _gather(self, waiting: list[int]) -> list[Answer]:
+        """Begin an attempt at a new final model: the mean of the waiting workers' models, or one of them."""
         round = max(self.calls[rank].round for rank in waiting)
         if self.choice == "average":
             return self._send(waiting, round, sums=True)

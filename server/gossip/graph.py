@@ -1,4 +1,4 @@
-"""Graphs of workers as matrices: parts, spanning trees, matchings, and orders drawn from the job's seed."""
+"""Graphs of workers as matrices: connected components ("parts"), spanning trees, matchings, and seeded shuffles."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def blocks(vertices: NDArray[np.intp]) -> list[NDArray[np.intp]]:
 
     The blocks have about the same length. Only the last may have an odd one, so at most one vertex is left over.
     """
-    length = 2 * (len(vertices) // (2 * (len(vertices) // _BLOCK + 1)) + 1)
+    length = 2 * (len(vertices) // (2 * (len(vertices) // _BLOCK + 1)) + 1)  # even, just above an equal share
     return np.split(vertices, range(length, len(vertices), length))
 
 

@@ -1,6 +1,6 @@
 """What a restarted coordinator has to know, in a small file: who is in, and which round it was.
 
-No model is in it: workers keep theirs, and enter again. The file may be a little old: workers tell what they know.
+No model is in it: workers keep theirs, and register again. The file may lag behind, so they then report their round.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Known(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last final model of users."""
+    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last result that users got."""
 
     job: str
     settings: str

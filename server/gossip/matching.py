@@ -1,8 +1,9 @@
 """Who exchanges with whom: randomised maximum matchings on fast links (SAPS-PSGD, Algorithm 3; arXiv:2002.09692).
 
-Workers that have not met for long, not even by way of others, are brought together in a reconnect round. The variant
-`paper` takes any links between such groups and then ignores speeds; `bridge` takes the fastest that connect the groups,
-and pairs all others on fast links as ever. Pairs are a function of the seed and the calls, so a run can be replayed.
+Workers that have met within the last `t_thres` rounds, directly or through others, form a *group*. If there are several
+groups, a *reconnect round* brings them together. The variant `paper` takes any links between groups and ignores speeds;
+`bridge` takes the fastest that connect the groups, and pairs all others on fast links as usual. Pairs are a function of
+the seed and the calls, so a run can be replayed.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ THRESHOLD_EVERY = 10
 """The threshold of fast links is chosen anew after this many rounds, after probes, and when workers come or go."""
 
 _UNKNOWN = float(np.finfo(np.float64).tiny)
-"""An unknown link may be used, but any that is known comes first."""
+"""The speed assumed for an unmeasured link: it is usable, but slower than any measured one."""
 
 
 @dataclass(frozen=True)
@@ -48,11 +49,11 @@ class Matcher:
         self._seed, self._t_thres, self._variant = seed, t_thres, variant
         self._joined: dict[int, int] = {}
         self._idled: dict[int, int] = {}  # the round in which a worker idled last, or joined
-        self._met: dict[tuple[int, int], int] = {}  # the round in which a pair met last, the oldest first
+        self._met: dict[tuple[int, int], int] = {}  # the round in which a pair met last
         self._last = 0
 
     def join(self, rank: int, round: int) -> None:
-        """Let a worker take part after `round`. As long as it is new, it does not call for a reconnect round."""
+        """Let a worker take part after `round`. In its first `t_thres` rounds it causes no reconnect round."""
         self._joined[rank] = self._idled[rank] = round
 
     def leave(self, rank: int) -> None:
@@ -110,7 +111,7 @@ class Matcher:
             return across.astype(np.int64)
         for edge in spanning_forest(np.where(across, speeds, np.inf)):
             if across[edge]:
-                preferred[edge] = preferred[edge[::-1]] = len(speeds)
+                preferred[edge] = preferred[edge[::-1]] = len(speeds)  # a bridge outweighs all fast links together
         return preferred
 
     def _weights(
@@ -119,7 +120,8 @@ class Matcher:
         """Return what each pair is worth to the matching.
 
         The weights rank three aims. Above all, no worker idles twice in a row if another one can. Next, pairs use
-        preferred links. Last, the idle worker is the one that has not idled for the longest time.
+        preferred links. Last, the idle worker is the one that has not idled for the longest time. The factors count**4,
+        count**2 and 1 let each aim outweigh the later ones; the final + 1 keeps a usable link above 0.
         """
         count, idled = len(ranks), np.array([self._idled[rank] for rank in ranks.tolist()])
         needs = np.where(idled == self._last, count**4, 1)
@@ -142,7 +144,7 @@ class Pairings:
         self.threshold = 0.0
 
     def join(self, rank: int, round: int) -> None:
-        """Let a worker take part from `round` on; nothing happens if it does already."""
+        """Let a worker take part after `round`; nothing happens if it does already."""
         if rank not in self.ranks:
             self.ranks.add(rank)
             self._speeds.join(rank)

@@ -89,7 +89,7 @@ class SpeedBook:
         """
         ranks = [members[place] for place in shuffled(self._seed, round, Purpose.PROBES, len(members))]
         wanted = np.isnan(self.matrix(ranks, round))
-        if round % PROBE_EVERY:
+        if round % PROBE_EVERY:  # between the periodic probes, only new workers' links that were never measured
             known = self._links["until"][self._square(ranks)] > 0
             known |= known.T
             enough = len(ranks) - 1 if len(ranks) <= MEASURE_ALL else 2 * math.ceil(math.log2(len(ranks)))
@@ -112,8 +112,8 @@ class SpeedBook:
 def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float64]) -> float:
     """The speed (bytes per second) that a link must exceed to be preferred; `b_thres` in MB/s or 'auto'.
 
-    'auto': the highest that leaves every worker a quarter of its links, three at least, and the workers connected, as
-    far as links are known.
+    'auto' is the highest threshold at which the preferred links still connect all workers, and include a quarter of
+    each worker's links (at least three). Only measured links count.
 
     Args:
         speeds: as `SpeedBook.matrix` gives them. For 'auto', call again when they changed much, not every round.
@@ -126,4 +126,4 @@ def choose_threshold(b_thres: float | Literal["auto"], speeds: NDArray[np.float6
     ascending = np.sort(known, axis=0)
     lowest = [ascending[-count, worker] for worker, count in enumerate(needed) if count]
     lowest += [known[edge] for edge in spanning_forest(known)]
-    return float(np.nextafter(min(lowest, default=0.0), 0))
+    return float(np.nextafter(min(lowest, default=0.0), 0))  # just below the slowest link that is needed

@@ -26,7 +26,8 @@ class Worker(Process):
 
     Attributes:
         schema: hash of its model, '' until Ready.
-        told, told_at: the Round that it has to answer, None once it has; `round`: the number of the last one.
+        told, told_at: the Round that it has yet to answer (or None), and when that was sent.
+        round: the number of the last Round that it was sent.
         undo: what its last exchange changed must be taken back.
         served: how many workers got their model from it.
         loss: the last loss that it reported.

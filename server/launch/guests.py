@@ -29,9 +29,10 @@ NO_PLACE = "the job has all its workers; waiting to take the place of one that f
 
 @dataclass
 class Guest:
-    """`rank`: None while it has no place. `ended`: the last run whose end it told. `silence`: in seconds.
+    """One guest. Each start of a worker is a *run*, with a new, higher number; `ended` is the last that has ended.
 
-    `was_cut_off`: since its worker started, it has been silent for so long that connections end.
+    `rank` is None while it has no place in the job. `silence` is the seconds since its last message. `was_cut_off`:
+    during this run it was silent for long enough that its worker's connections were dropped.
     """
 
     orders: Orders
@@ -75,7 +76,7 @@ class Guests:
         )  # fmt: skip
 
     def dismiss(self, guest: Guest, vacant: bool) -> None:
-        """Let a guest end whose worker has ended. `vacant`: another one may take its place."""
+        """Tell a guest to exit, now that its worker has ended. `vacant`: another one may take its place."""
         if not vacant:
             self._closed.add(guest.rank)
         guest.rank, guest.orders = None, structs.replace(guest.orders, code=0)
@@ -96,12 +97,12 @@ class Guests:
         elif guest.rank is None and guest.orders.code is None and self._plan is not None:
             self._place(guest, self._plan)
         if message.code is None or not guest.ended < message.run == guest.orders.run:
-            return None
+            return None  # still running, or reported before, or not the current run
         guest.ended = message.run
         return guest
 
     def tick(self, seconds: float) -> None:
-        """So much time has passed. While the launcher itself stood still it could hear nobody: that proves nothing."""
+        """Add `seconds` to each guest's silence, capped so that a pause of the launcher is not blamed on guests."""
         for guest in self.by_node.values():
             guest.silence += min(seconds, self._dead_after / 4)
             guest.was_cut_off |= guest.silence > self._dead_after / 2

@@ -1,4 +1,4 @@
-"""Runs a worker of a job on another machine, as the launcher there orders: `kvstore-server join`. See `guests`."""
+"""Runs a worker here, on the orders of a launcher on another machine: `kvstore-server join`. See `guests`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class _Join:
         self.transport.connect(LAUNCHER, self.endpoint)
         self.orders = Orders()
         self.child: subprocess.Popen[bytes] | None = None
-        self.mark = new_job()
+        self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
         self.heard = self.probed = self.attended = time.monotonic()
 
@@ -69,7 +69,7 @@ class _Join:
         if self.signals:
             return self._stop(self.signals.pop())
         code = self.orders.code or (self.orders.run and self._worker_code) or 0
-        return STOPPED - code if code < 0 else code
+        return STOPPED - code if code < 0 else code  # -n means signal n, and becomes 128 + n
 
     def close(self) -> None:
         self._end_worker(Plan.patience)
@@ -102,7 +102,7 @@ class _Join:
                 self._start_worker(orders)
 
     def _probe(self) -> None:
-        """Find out whether a silent launcher has ended, or can be reached again: TCP itself tries ever more rarely."""
+        """Find out whether a silent launcher has ended, and reconnect if it is back: TCP's retries are too slow."""
         who = f"the job's launcher at {self.endpoint}"
         try:
             socket.create_connection(self.address, 5 * TICK).close()
@@ -139,7 +139,7 @@ class _Join:
         variables = {**environment_of(worker_id=orders.rank, resume=orders.resume), guard.GUEST_MARK: self.mark}
         try:
             self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
-        except (OSError, ValueError) as error:  # or the orders have what no variable can hold
+        except (OSError, ValueError) as error:  # ValueError: a NUL in the orders
             raise ConfigError(f"cannot run {self.command[0]!r}: {error}") from error
         self.guard = guard.Guard(self.mark)
         self.guard.watch(self.child.pid)

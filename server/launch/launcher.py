@@ -1,4 +1,4 @@
-"""Runs a whole job on this machine: `kvstore-server launch`. Decisions are made in `supervision`; this is the shell.
+"""Runs a whole job on this machine: `kvstore-server launch`. `supervision` decides, and this module acts.
 
 One thread waits for everything: output of the processes, their ends, signals, time. Every process leads a session of
 its own, so that a Ctrl-C reaches the launcher only, which passes it on, and so that the process's own children can be
@@ -33,12 +33,13 @@ from kvstore.server.tables import remark
 from kvstore.terms import Role
 
 TICK = 0.1
-"""Seconds between looks at the processes; mostly the end of their output wakes the launcher before."""
+"""Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
 ANSWER = 3.0
 """Seconds that the scheduler has to say whether a worker had left; longer than it takes to end."""
 SCHEDULER = Process(Role.SCHEDULER, 0)
 WANTS_TORCHRUN = b"environment variable RANK expected, but not set"
-"""What PyTorch says then. We do not set its variables: Hugging Face's Trainer would exchange all gradients itself."""
+"""PyTorch's error in a program that needs torchrun. We do not set torchrun's variables, because Hugging Face's Trainer
+would then exchange all gradients itself."""
 ENDS = "the job ends: "
 
 
@@ -51,7 +52,7 @@ def launch(
 
     Args:
         out, err: file descriptors that take the processes' output and the launcher's own remarks.
-        connect: (endpoint of the scheduler, job id) to a connection; None: with the settings of the plan's job.
+        connect: opens a link to the scheduler, given its endpoint and the job id; by default with the job's settings.
 
     Returns:
         0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped
@@ -72,7 +73,7 @@ def launch(
                     return supervision.exit_code
                 from kvstore.server.launch.snapshots import from_last_snapshot  # needs NumPy
 
-                plan = from_last_snapshot(replace(plan, port=port) if reception else plan)  # the token stays good
+                plan = from_last_snapshot(replace(plan, port=port) if reception else plan)  # guests know this port
                 supervision = Supervision(plan, supervision.restarts)
         finally:
             if reception is not None:
@@ -238,6 +239,7 @@ class _Launch:
                 # A newcomer to a gossip job has a rank there that we do not know, so the scheduler is not told.
                 if process.rank < self.plan.workers or not isinstance(action, Exited):
                     self._act([action])
+        # A guest whose worker finished well stays while restarts are left: the whole job may yet start again.
         may_start_again = state == State.LEFT and not told.code and self.supervision.restarts
         if not may_start_again and not self.supervision.cut_short:
             guests.dismiss(guest, vacant=not took_part or (self.plan.outlasts and state != State.LEFT))
@@ -252,7 +254,7 @@ class _Launch:
     def _states(self) -> dict[int, str]:
         """Ask the scheduler for the `State` of each worker, by rank.
 
-        Notes which servers it has given up and, if this is its last word, the outcome of the job.
+        Notes which servers it has given up and, if this is its final status before it exits, the outcome of the job.
         """
         deadline, runs = time.monotonic() + ANSWER, True
         while self.link and runs and time.monotonic() < deadline:
@@ -318,8 +320,8 @@ class _Launch:
 def exit_code(child: subprocess.Popen[bytes]) -> int | None:
     """Exit code, below 0 for a signal, None while it runs.
 
-    The child is not reaped where the system can look without: its number, which names its process group too, cannot
-    be given to another process before the launch is over.
+    Where the system allows it, the child is not reaped. So its pid, which is also the id of its process group, cannot
+    be reused before the launch is over.
     """
     if child.returncode is not None or not hasattr(os, "waitid"):
         return child.poll()

@@ -25,7 +25,7 @@ def name(role: Role, rank: int) -> str:
 
 
 class Process(NamedTuple):
-    """One of a launch; as text, its `name`."""
+    """One process of a launch. It prints as its `name`."""
 
     role: Role
     rank: int
@@ -71,7 +71,7 @@ class Lines:
         return self._prefixed(list(self._line(rest))) if rest else b""
 
     def _line(self, line: bytes) -> list[bytes]:
-        # What a terminal would show at last of a line that redraws itself.
+        # Of a line that redraws itself, keep only the final state.
         line = line.rstrip(b"\r").rpartition(b"\r")[2]
         return [line[start : start + LONGEST] for start in range(0, len(line), LONGEST)] or [b""]
 

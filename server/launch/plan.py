@@ -42,7 +42,7 @@ class Plan:
         `elsewhere`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
     host, port: where the scheduler listens; port 0 lets the system choose.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
-    notice: seconds more than `grace` after the scheduler died: so long takes the silence by which the others know.
+    notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
     drain: seconds that servers and scheduler get to end by themselves after the last worker; longer than the scheduler
         waits for servers to leave.
     patience: seconds between SIGTERM and SIGKILL.

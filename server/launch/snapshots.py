@@ -21,7 +21,7 @@ from kvstore.values.snapshot import complete, latest_whole, parts_in, resume_tex
 
 
 def snapshot_settings(folder: str | None, every: int | None, resume: str | None, gossip: bool) -> dict[str, str]:
-    """Return the variables for the options --snapshot-dir, --snapshot-every and --resume. Makes the first folder.
+    """Return the variables for the options --snapshot-dir, --snapshot-every and --resume. Creates the snapshot folder.
 
     Raises ConfigError: they do not fit each other or the job, or the folder has snapshots of another training.
     CheckpointError: a folder cannot be used, or there is nothing from which the job could go on.
@@ -48,8 +48,8 @@ def run_with_snapshots(
 ) -> int:
     """Run a plan with these options, as `snapshot_settings` has them, and return its exit code.
 
-    If the job did not end well, people are told what it could go on from. A job that may start again and was given no
-    folder has one until it ends, or longer if there is something to go on from.
+    If the job did not end well, people are told what it could go on from. A job with restarts but no folder gets a
+    temporary one, which is kept only if the job fails and has a complete snapshot.
     """
     temporary = ""
     if plan.restarts and not (folder or resume or plan.gossip):
@@ -76,7 +76,7 @@ def run_with_snapshots(
 
 
 def from_last_snapshot(plan: Plan) -> Plan:
-    """Return the plan by which a job that has ended goes on as with --resume; as it began, if it wrote no snapshot yet.
+    """Return the plan for restarting a job: from its last snapshot, or as it first began if it has written none.
 
     Raises CheckpointError: it has snapshots, but all are damaged. OSError: their folder cannot be read.
     """

@@ -16,7 +16,7 @@ When a process is lost that no other can replace, a job whose servers write snap
 starts all of it again from the last snapshot. That is one of the `restarts` too. The job is also started again, even
 without snapshots, when the scheduler says that a lost worker cannot be replaced (`BEGIN_ANEW`).
 
-The scheduler of a job with servers is replaced: they and the workers know all that it has to know.
+The scheduler of a job with servers can be replaced, since the new one learns its state from the servers and workers.
 
 A worker that had left the job in good order, and failed while it ended, is missed by nobody: only the exit code tells.
 """
@@ -93,15 +93,15 @@ class Supervision:
     restarts: how many are left.
     exit_code: that of the first process that failed (128 + number for a signal), or of the launcher's own failure or
         interruption; `verdict` names it. Both are final once `phase` is OVER.
-    advice: names the options that save such a job.
+    advice: is appended to the verdict, and names the options with which the job would have survived.
     again: the job is to start again from its last snapshot.
-    kills: whoever interrupted the job twice does not want to wait for its processes.
+    kills: the user has interrupted twice, so processes are killed without waiting.
     first_loss: of a job that goes on: which process failed first, and its exit code.
     replaced: when workers were replaced.
     guests: how many workers are known to run on other machines.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
-    cut_short: the job did not run to its end, so those have to end too.
+    cut_short: the job did not run to its end, so workers on other machines have to be stopped too.
     """
 
     plan: Plan
@@ -121,7 +121,7 @@ class Supervision:
     lost_servers: list[Process] = field(default_factory=list)
     cut_short: bool = False
     _deadline: float = math.inf
-    _silent_until: float = math.inf
+    _silent_until: float = math.inf  # when to tell the user which workers are still awaited; see `QUIET`
 
     def started(self, process: Process, now: float) -> None:
         self.alive.append(process)
@@ -209,7 +209,7 @@ class Supervision:
         halts = self._halts_the_job(process, code, suspended)
         if halts and self.restarts and self._is_replaceable_scheduler(process, code):
             return self._replace(process, text)
-        if halts:  # workers that were lost just before belong to the same loss, which costs one restart
+        if halts:  # refund the restarts just spent on workers: they belong to this failure, which costs only one
             self.restarts += sum(now - at <= QUIET or code == BEGIN_ANEW for at in self.replaced)
         if halts and self.restarts and (self.plan.snapshots or code == BEGIN_ANEW):
             self.again, self.restarts = True, self.restarts - 1
@@ -224,17 +224,17 @@ class Supervision:
     def _halts_the_job(self, process: Process, code: int, suspended: Sequence[Process]) -> bool:
         """Whether a running job has lost a server, the scheduler, or its last worker, which was killed."""
         lost = (process, *self.lost_servers, *(suspended if code > 0 else ()))
-        served = any(other.role is not Role.WORKER for other in lost) and code != WRONG_SETTINGS
-        return self.phase is Phase.RUNNING and (served or (code < 0 and not self._others_train()))
+        service_lost = any(other.role is not Role.WORKER for other in lost) and code != WRONG_SETTINGS
+        return self.phase is Phase.RUNNING and (service_lost or (code < 0 and not self._others_train()))
 
     def _is_replaceable_scheduler(self, process: Process, code: int) -> bool:
-        """Whether it is the scheduler of a job with servers, and did not end for a reason that another one has too."""
-        served = any(other.role is Role.SERVER for other in self.alive)
-        return process.role is Role.SCHEDULER and served and code not in (0, BEGIN_ANEW, WRONG_SETTINGS)
+        """Whether it is the scheduler of a job with servers, and a replacement would not end for the same reason."""
+        has_servers = any(other.role is Role.SERVER for other in self.alive)
+        return process.role is Role.SCHEDULER and has_servers and code not in (0, BEGIN_ANEW, WRONG_SETTINGS)
 
     def _advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
-            return ""  # workers have all
+            return ""  # a gossip job has no snapshots: each worker holds a whole model
         if process.role is Role.SCHEDULER and code:
             return ". With --restarts N, another one takes its place while rounds go on"
         if self.plan.snapshots:
@@ -242,6 +242,7 @@ class Supervision:
         return ". With --snapshot-dir DIR and --restarts N, such a job starts again from its last snapshot"
 
     def _outlast(self, process: Process, text: str, exit_code: int, now: float) -> list[Action]:
+        """Replace a failed worker, or go on without it, or end the job if too few are left."""
         others_train, least = self._others_train(), self.plan.min_workers
         if self.restarts and others_train:
             self.replaced.append(now)

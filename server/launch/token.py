@@ -1,8 +1,8 @@
 """The token by which a worker on another machine joins a job that `launch` started.
 
-It carries the variables that the workers of a job have in common, and can set nothing else: a stranger's token makes a
-worker run no code. After `gradkv2_` come, in base64url, the values of `_ALWAYS`, NAME=value for each other variable,
-all with NUL between them, and the CRC-32 of this.
+It carries the variables that the workers of a job have in common, and can set nothing else: a forged token cannot make
+a worker run code. After `gradkv2_` come, in base64url, the values of `_ALWAYS`, NAME=value for each other variable, all
+with NUL between them, and the CRC-32 of this.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ALWAYS = (
     LAUNCHER_PORT,
 )
 """In every token, and without their names, so that it fits into one line."""
-_OF_MACHINE = ("interface", "node_host", "bind_host", "port", "transport", "trace")  # a trace replaces any file
+_OF_MACHINE = ("interface", "node_host", "bind_host", "port", "transport", "trace")  # a trace can overwrite a file
 _NEVER = tuple(ENVIRONMENT[name] for name in ("role", "worker_id", "server_id", "job", "resume", *_OF_MACHINE))
 """What differs between processes or machines, or changes when the job starts again."""
 _ADVICE = "copy all that `kvstore-server launch` printed between `join` and `--`"

@@ -1,1 +1,1 @@
-"""`kvstore-server bench-codec` and `simulate-gossip`: figures to choose by."""
+"""`kvstore-server bench-codec`, `plan` and `simulate-gossip`: measurements and predictions for choosing settings."""

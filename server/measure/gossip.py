@@ -53,7 +53,8 @@ class Trace:
 
     rho: second eigenvalue of the mean mixing matrix; the nearer to 1, the slower models come together.
     slowest, mean: MB/s of the links used, by round. reconnects: share of rounds that were for reconnecting.
-    distance: mean square distance of models from their mean, at the start 1. seconds: when. Both have rounds + 1 items.
+    distance, seconds: the models' mean square distance from their mean (1 at first), and the elapsed time. Both have
+        an item for the start and one for each round.
     """
 
     scheme: Scheme
@@ -111,7 +112,7 @@ def exchanges(
     if scheme is Scheme.RING:
         yield from [(np.stack([workers, np.roll(workers, 1), np.roll(workers, -1)]), False)] * rounds
         return
-    speeds = speeds * 1e6 if scheme is Scheme.ADAPTIVE else np.where(speeds > 0, np.nan, 0)
+    speeds = speeds * 1e6 if scheme is Scheme.ADAPTIVE else np.where(speeds > 0, np.nan, 0)  # NaN: none is preferred
     matcher = Matcher(settings.seed, settings.t_thres, settings.variant)
     for rank in range(len(speeds)):
         matcher.join(rank, 0)

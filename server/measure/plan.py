@@ -1,9 +1,9 @@
 """`kvstore-server plan`: which way of training suits a link, as predicted from bytes, delays and computing.
 
-A round of a way takes `bytes / bandwidth + trips * latency`, and the processors `computing` seconds beside it. Where
-gradients leave while `backward` runs, that hides up to two thirds of a step, which is what `backward` takes of it; a
-round of local steps is waited for, but comes only once in `every` steps. Bytes are those of the busiest link, one way.
-`scripts/bench/plan.py` holds the predictions against real runs.
+A round takes `bytes / bandwidth + trips * latency`, plus `computing` seconds to encode and decode. Gradients that are
+sent during the backward pass overlap with it, which hides up to two thirds of a step. With local steps nothing
+overlaps, but there is only one round in `every` steps. Bytes are those of the busiest link, in one direction.
+`scripts/bench/plan.py` compares the predictions with real runs.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Job:
 class Coding:
     """A measured codec: the share of the bytes that it sends, and the seconds that it takes per byte of a gradient.
 
-    `suits_hook`: it needs no servers, and loses nothing for good if it runs at every step.
+    `suits_hook`: it works in `codec_hook` of DistributedDataParallel: it needs no servers and keeps its whole residual.
     """
 
     share: float = 1.0
@@ -93,11 +93,12 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
     """
     n, size = job.workers, 4 * job.elements
     others = (n - 1) / n  # the share of the servers that are on other hosts
-    ring = 2 * (n - 1)  # trips of gloo, which goes around all workers twice
+    ring = 2 * (n - 1)  # trips of gloo's ring all-reduce, which goes around all workers twice
     bucket = BUCKET / max(size, BUCKET)
 
     def servers(push: Coding, pull: Coding) -> tuple[float, float, float]:
         """Bytes, trips and seconds of a round. TCP takes about one trip more to come up to speed."""
+        # A server holds 1/n of the model. It decodes n pushes of that, and encodes and decodes one pull for all.
         worker, server = push.encode + pull.decode, push.decode + (pull.encode + pull.decode) / n
         return others * size * (push.share + pull.share), 2.0, size * (worker + server)
 
@@ -127,7 +128,7 @@ def best_first(found: Sequence[Way], job: Job) -> list[Way]:
 
 
 def recommended(found: Sequence[Way], job: Job) -> Way:
-    """The way that exchanges most often among those that let the machines compute; if none does, the fastest.
+    """The way that exchanges most often among those that keep the machines `BUSY`; if none does, the fastest.
 
     Workers that train by themselves for long drift apart, so more steps between rounds than a link needs cost accuracy.
     The first way, plain DistributedDataParallel, needs no change at all: it is taken whenever it will do.

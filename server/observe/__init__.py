@@ -1,1 +1,1 @@
-"""A job that shows itself: metrics for Prometheus, a page, lines on the terminal."""
+"""Monitoring of a running job: metrics for Prometheus, a page, lines on the terminal."""

@@ -31,7 +31,7 @@ NO_STATUS = Status(sequence=0, role=Role.SCHEDULER, rank=0, job="", num_workers=
 
 
 class Point(NamedTuple):
-    """What several workers had at about one time: their mean, and between which values they were."""
+    """A point of a curve: the mean and the range of the values that workers reported at about one time."""
 
     seconds: float
     mean: float
@@ -84,7 +84,8 @@ class History:
     Attributes:
         status, reports: the scheduler's latest status, and by rank the workers' reports in it.
         round: how many rounds the job has begun.
-        round_times: how many rounds took at most each of `BUCKETS`, at last how many more; `round_seconds`: all.
+        round_times: a histogram of round durations, with a count for each of `BUCKETS` and one for longer rounds.
+        round_seconds: the sum of these durations.
         moved: when each worker began its latest round. curves: by name, what was logged, and `PACE`.
     """
 
@@ -142,7 +143,7 @@ class History:
 
     @property
     def together(self) -> bool:
-        """Whether the workers make common rounds."""
+        """Whether training is synchronous: servers report staleness only for asynchronous pushes."""
         return not any(process.report and process.report.staleness for process in self.status.processes)
 
     @property
@@ -155,7 +156,7 @@ class History:
 
     @property
     def contributors(self) -> int:
-        """How many workers have pushed one of the latest rounds: reports come a second apart."""
+        """How many workers have begun a round recently. Reports are too far apart to count those of a single round."""
         began = [self.moved[rank] for rank, report in self.reports.items() if report.round]
         return sum(self.now - moved <= self._patience for moved in began)
 

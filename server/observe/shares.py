@@ -1,8 +1,8 @@
 """On what workers spend their time, and for whom the others wait. Pure.
 
-A worker tells for how long its program waited, and for how long a push of it was on its way. In a synchronous round all
-wait until the last one has pushed, so what is left of the wait has two reasons: the last push, and the network and the
-servers after it. The worker that pushes last waits for nobody: the rest of its wait is the network's share for all.
+A worker reports how long it was blocked, and how long its pushes were in flight. In a synchronous round the difference
+has two causes: waiting for the slowest worker's push, and then for the servers and the network. The slowest worker
+waits for nobody, so the smallest difference is taken as the network's share for every worker.
 
     waits, less its own pushes     0 ████                 the last one: all of it is network
                                    1 ████▒▒▒▒▒▒▒▒▒▒▒      ▒ it waits for worker 0
@@ -32,7 +32,7 @@ class Spent(NamedTuple):
 def spent(before: Mapping[int, Report], now: Mapping[int, Report], *, together: bool = True) -> dict[int, Spent]:
     """Return the shares of each worker between two reports of it; a worker without two is left out.
 
-    `together`: the workers make common rounds, else they do not wait for each other.
+    `together`: training is synchronous; otherwise workers do not wait for each other.
     """
     waits: dict[int, tuple[float, float, float]] = {}
     for rank, last in now.items():
@@ -61,4 +61,5 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
         lost = (total - share.waiting) / (len(shares) - 1)
         if lost >= WORTH_TELLING and share.waiting < lost / 4:
             slow[rank] = lost
+    # A straggler hardly waits while the others do. If over a quarter of the workers look like that, none stands out.
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}

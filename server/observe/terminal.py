@@ -24,7 +24,7 @@ from kvstore.server.tables import console, plain, ratio, size, table
 EVERY = 2.0
 """Seconds between two looks at a job that is watched."""
 MOST = 16
-"""Workers that are listed at most: those that are named, and the first ones."""
+"""The most workers that are listed. Those with a remark are chosen first, then the lowest ranks."""
 LEVELS = "▁▂▃▄▅▆▇█"
 
 

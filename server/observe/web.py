@@ -29,13 +29,13 @@ EVERY = 1.0
 SLOWEST = 10.0
 """Seconds for which a request may stand still."""
 MOST = 32
-"""Requests that are answered at a time. More are turned away: the scheduler needs its files for those who join."""
+"""Requests that are answered at a time. More are turned away: the scheduler needs file descriptors for the job."""
 
 
 @dataclass(frozen=True)
 class Address:
-    """Where a job shows itself. The launcher listens, and hands that over to the scheduler: so a wrong port is told
-    before anything runs, and a job that starts again stays where it was.
+    """The address of the job's web page. The launcher opens the socket and passes it to the scheduler, so a bad port is
+    reported before anything runs, and the address survives a restart.
 
     `token` is a part of the address, as other users of the machine reach the port too. `/metrics` needs none.
     """

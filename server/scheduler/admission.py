@@ -48,14 +48,14 @@ def refusal(
     if holder is not None:
         text = f"{who} asks for rank {register.rank}, which {holder.describe()} already has"
         taken = JoinError(f"{text}: give every {role} its own {ENVIRONMENT[_ID[role]]}", **facts)
-    if register.job and policy.returns:
+    if register.job and policy.returns:  # a gossip worker comes back; it is recognised by its endpoint
         job = job if started else ""
         if register.job != job or register.rank is None:
             return JoinError(f"{who} belongs to job {register.job!r}, of which this scheduler ({job!r}) knows nothing")
         return taken if holder is not None and holder.register.endpoint != register.endpoint else None
     if started and policy.returns:
         return None  # a newcomer gets a new rank, whichever it wishes for, and there may be any number of them
-    for name in _SHARED if config.num_servers else _SHARED[:1]:
+    for name in _SHARED if config.num_servers else _SHARED[:1]:  # without servers, only `num_workers` must agree
         found, expected, variable = getattr(register, name), getattr(config, name), ENVIRONMENT[name]
         if found != expected:
             text = f"{who} was started with {variable}={found}, the scheduler with {variable}={expected}"

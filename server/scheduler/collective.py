@@ -35,6 +35,8 @@ _GROUPS_SHOWN = 8
 
 @dataclass
 class _Gathering:
+    """One barrier or agreement: the calls that have arrived, by rank, and its outcome once it is settled."""
+
     name: str
     calls: dict[int, Barrier | Agree] = field(default_factory=dict)
     deadlines: dict[int, float] = field(default_factory=dict)
@@ -55,10 +57,10 @@ class Collective:
 
     def __init__(self, workers: int) -> None:
         self._workers = set(range(workers))
-        self._gatherings: dict[tuple[str | None, int], _Gathering] = {}
+        self._gatherings: dict[tuple[str | None, int], _Gathering] = {}  # by topic (None: a barrier) and turn
         self._gone: dict[int, Gone] = {}
         self._answered: dict[int, int] = {}
-        """The last settled call of each worker. A worker that repeats an earlier one is not waiting in it."""
+        """The sequence number of each worker's last settled call. A call with a lower one is only a late repeat."""
         self._next_barrier = 1
 
     @property

@@ -1,4 +1,4 @@
-"""In which fields the settings differ that two ranks gave, for error messages."""
+"""Finds the fields in which the settings of several ranks differ, for error messages."""
 
 from __future__ import annotations
 

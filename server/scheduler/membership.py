@@ -52,10 +52,9 @@ class Membership:
         ranks: how many ranks workers were given so far.
         finished: the job is over. All are gone, and none of them may come back; or only servers are left, which did not
             leave within `LINGER` of the last worker.
-
-        begins_anew: why it is over and the launcher has to start all processes again; else empty. Either rank 0 was
-            lost before its first push, and nobody else knows which values and settings it had yet to give. Or a worker
-            is to be replaced where workers hold the model.
+        begins_anew: why the launcher has to restart the whole job; else empty. Either rank 0 was lost before its first
+            push, so its initial values and settings may be incomplete. Or a worker is to be replaced in a job whose
+            servers lack the model, so that the newcomer could get it only from a snapshot.
 
     The coordinator of a gossip job extends the methods whose names do not begin with an underscore.
     """
@@ -213,7 +212,8 @@ class Membership:
     def _recognise(self, sender: str, register: Register, now: float) -> list[Action]:
         """Take up a process that an earlier scheduler of this job let in; the first one shows that the job runs.
 
-        Until then its place is kept by a record that nobody speaks for. A process that stays away is lost.
+        At that point every rank gets a placeholder, with a node id like 'worker 3', until its process registers. A
+        process that stays away is lost.
         """
         if not self.started and register.job == self.job:
             self.started, self.ranks = True, self.config.num_workers
@@ -233,7 +233,7 @@ class Membership:
         known.trains = register.trains
         known.hear(now)
         self.processes[sender] = known
-        if known.role is Role.SERVER:  # only servers know the lives of workers that do not come back
+        if known.role is Role.SERVER:  # it reports the highest `life` of any worker, which placeholders take over
             for node, process in self.processes.items():
                 if node == f"{process.role} {process.rank}":
                     process.life = max(process.life, known.life)
@@ -259,7 +259,7 @@ class Membership:
         if register.job and register.rank is not None and self.policy.returns:
             key = register.role, register.rank
             known = next((known for known in self.processes.values() if (known.role, known.rank) == key), None)
-            if known is None:  # it joined after the earlier scheduler had written its last note
+            if known is None:  # it joined after the earlier scheduler last wrote its journal
                 process.rank, process.state = register.rank, State.ACTIVE
             else:
                 process = self.processes.pop(known.node)
@@ -275,10 +275,10 @@ class Membership:
     def _lost_worker(self, register: Register) -> Process | None:
         """Return the lost worker whose rank a newcomer asks for, if there is one.
 
-        A newcomer without a wish replaces a worker that had none either: the others are replaced by their launcher.
+        A newcomer that asks for no rank replaces a worker that asked for none; others are replaced by their launcher.
         """
         if not all(process.register.endpoint for process in self.processes.values() if process.role is Role.SERVER):
-            return None  # another scheduler has been here, and not all servers have come back
+            return None  # this scheduler replaces another one, and not all servers have come back
         lost = [
             process
             for process in self.processes.values()
@@ -331,7 +331,7 @@ class Membership:
     # --- going -----------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
-        """Note that a process ended out of order, as it says itself, or its launcher by the rank that it wished for."""
+        """Note that a process has ended. It reports that itself, or its launcher does, by the rank it asked for."""
         if message.replaced and message.role is Role.WORKER and self._workers_hold_model:
             self.finished, self.begins_anew = True, f"only a snapshot has the model for a new worker {message.rank}"
             return []
@@ -344,7 +344,7 @@ class Membership:
         if message.life is not None and any(process.life > message.life for process in named):
             return []  # the sender was taken for lost, and its successor lives
         known = self.gone.get((message.role, message.rank))
-        if not named and message.replaced and known is not None:  # it told only that it fails
+        if not named and message.replaced and known is not None:  # already out, but the replacement is news
             self.gone[known.role, known.rank] = structs.replace(known, replaced=True)
             return [Send(process.node, messages.Roster(gone=list(self.gone.values()))) for process in self.live]
         return self.remove(named, State.LOST, now, message.code, message.replaced)
@@ -370,6 +370,7 @@ class Membership:
             removed.append(process)
         if not removed:
             return []
+        # The original worker 0, unlike a replacement, gives the job its initial values and settings.
         first = [process for process in removed if process.role is Role.WORKER and process.rank == process.life == 0]
         if self._replaces and any(process.state is State.LOST and not process.trains for process in first):
             self.finished, self.begins_anew = True, "worker 0 was lost before its first push"
@@ -420,7 +421,7 @@ class Membership:
         place of its program than the others: it does not wait for them, nor they for it."""
         if process.life:
             return [Send(process.node, messages.Ack(sequences=[message.sequence]))]
-        if process.turns is None:  # it has not counted the barriers from the start: it joins the one of now
+        if process.turns is None:  # it joined late, so align its count of barriers with the job's
             process.turns = self._collective.turn - message.turn
         turn = message.turn + process.turns
         return self.answers(self._collective.call(structs.replace(message, turn=turn), now))

@@ -11,7 +11,7 @@ lost one does no harm: the next one says the same.
 A process can go in two ways. One that closes in good order sends `Leave`, is acknowledged, and has *left*. One that
 dies is *lost*. The scheduler learns of a death from a launcher, which saw the process end (`Exited`), or concludes it
 by itself. For that, two things must come together: the process was silent for longer than `dead_after`, and no message
-can be sent to it. Silence alone proves nothing, since code that holds Python's lock keeps a process from beating,
+can be sent to it. Silence alone proves nothing, since code that holds the GIL keeps a process from beating,
 while ZeroMQ's own threads keep its connection up. A broken connection alone proves nothing either, since networks come
 back. So a silent process gets a `Probe`, whose only purpose is to find out whether it can be sent.
 

@@ -39,10 +39,10 @@ def run_scheduler(
     Args:
         config: a job without servers is a gossip job.
         ready: called once with the real endpoint, 'tcp://HOST:PORT', when processes may connect.
-        journal: of a gossip job: file by which a scheduler that is started again takes it up; removed when it is over.
+        journal: the file from which a restarted scheduler resumes a gossip job; removed when the job is over.
 
     Returns:
-        0 when the job is over, BEGIN_ANEW, 128 + n when signal n ended it before.
+        0 when the job is over, BEGIN_ANEW when all of it must be restarted, 128 + n when signal n ended it early.
 
     Raises:
         ConfigError: the address cannot be listened on. CheckpointError: the file is not the journal of this job.
@@ -71,7 +71,7 @@ def run_scheduler(
                 loop.perform(machine.abandon(reason))  # the others' launcher may not see that this process ended
                 return BEGIN_ANEW
             if machine.finished:
-                loop.send(Send(STARTER, machine.status(LAST, time.monotonic())))
+                loop.send(Send(STARTER, machine.status(LAST, time.monotonic())))  # tells the launcher who was lost
                 if file is not None:
                     file.remove()
                 return 0

@@ -2,8 +2,8 @@
 
 Pushes are read when they arrive, and added as soon as all lower ranks are in, so that at most the out-of-order ones are
 held. Those of linear codecs stay encoded until the round is complete; then they are summed before they are decoded.
-Pushes that encode a whole key are summed once for all of its chunks. Increments (pushes of codecs that accumulate) are
-added to the sum of all increments before.
+Pushes that encode a whole key are summed once for all of its chunks. A codec that *accumulates* pushes only an
+*increment* to what it has sent so far, so the server keeps a running sum of all increments across rounds.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from kvstore.values.dtypes import accumulator
 
 Array: TypeAlias = npt.NDArray[Any]
 NewArray: TypeAlias = Callable[[int, np.dtype[Any]], Array]
-"""Makes a flat array like `np.empty`: where sums begin their way to workers."""
+"""Makes a flat array like `np.empty`, perhaps in shared memory, so that a sum reaches workers without a copy."""
 
 KEPT_WHERE_IT_ARRIVED = 65536
-"""Smaller payloads share ZeroMQ's receive buffers, which they would keep alive: those are copied."""
+"""Payloads of fewer bytes are copied, since they share a receive buffer of ZeroMQ and would keep all of it alive."""
 
 
 class Encoded(NamedTuple):
@@ -104,7 +104,7 @@ class Aggregate:
         """
         if not (self._held and self.accumulate()):
             self.increments = None
-        if self._held:  # what was no increment
+        if self._held:  # `accumulate` has taken the increments out
             self._fold([self._held[rank] for rank in sorted(self._held)])
         for part in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
             if part is not None:
@@ -120,7 +120,7 @@ class Aggregate:
         return self.finish(writable=False)
 
     def accumulate(self) -> bool:
-        """Add the increments of this round, if it has any: workers count on them even if the round is void."""
+        """Add this round's increments; return whether it had any. Workers count them as sent even in a void round."""
         ranks = [rank for rank in sorted(self._held) if self._held[rank].codec.accumulates]
         if not ranks:
             return False

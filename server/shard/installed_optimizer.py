@@ -17,7 +17,7 @@ class InstalledOptimizer:
 
     def __init__(self, updates: Updates) -> None:
         self._updates = updates
-        self._turns: list[tuple[str, KVStoreError | None]] = []
+        self._turns: list[tuple[str, KVStoreError | None]] = []  # each call of rank 0: its spec, and its error if any
         self.current: str | None = None
 
     def has_turn(self, turn: int) -> bool:
@@ -27,7 +27,7 @@ class InstalledOptimizer:
     def offer(self, rank: int, turn: int, spec: str, keys: Mapping[Key, StoredKey]) -> bool:
         """Install rank 0's optimizer, or compare another rank's with it; False if rank 0 has not called this turn yet.
 
-        Turn 0 installs what a checkpoint holds: only the rank that reads it calls for that, as a rule 0.
+        Turns count from 1. Turn 0 installs a checkpoint's optimizer, and comes only from the rank that loads it.
 
         Raises:
             MismatchError: this rank's differs from rank 0's. UnknownNameError, ParameterError: see `create_optimizer`.

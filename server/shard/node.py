@@ -88,7 +88,7 @@ class ServerMachine(MemberMachine):
             self._early.append((sender, message, frames))
             return []
         if isinstance(message, messages.Declare):
-            self.member.life = max(self.member.life, message.life)  # from here, another scheduler learns of it
+            self.member.life = max(self.member.life, message.life)  # kept to tell a restarted scheduler
             if message.rank < self._config.num_workers:
                 self._workers[message.rank] = sender
         match message:
@@ -139,6 +139,7 @@ class ServerMachine(MemberMachine):
         return actions
 
     def _follow(self, now: float) -> list[Action]:
+        """Pass changes of membership on to the shard, and leave the job once all workers are gone for good."""
         actions: list[Action] = []
         for event in self.member.take_events():
             match event:
@@ -227,7 +228,7 @@ def run_server(config: Config, *, imports: Sequence[str] = ()) -> int:
                 return 1
             return STOPPED + caught[0] if caught else 0
     finally:
-        in_a_hurry.set()
+        in_a_hurry.set()  # a snapshot that is being written is finished without pauses
         transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
         for threads in (compiler, writer):
             threads.shutdown(wait=False, cancel_futures=True)
@@ -239,7 +240,7 @@ def import_modules(names: Sequence[str]) -> None:
     Raises:
         ConfigError: a module does not import; names it and the reason.
     """
-    if names:  # Python looks there for `python -m kvstore.server`, but not for `kvstore-server`
+    if names:  # the working directory is on the path for `python -m kvstore.server`, but not for `kvstore-server`
         sys.path.append(str(Path.cwd()))
     for name in names:
         try:

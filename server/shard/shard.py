@@ -1,7 +1,11 @@
 """One server's machine: the keys and chunks it holds, who pushes to them and who waits for them. Pure.
 
 A chunk belongs to one shard and a shard to one thread, so nothing is locked. Requests are answered at once where they
-can be, else kept in `Waiting` until the chunk or the job changes, or their deadline passes.
+can be, else kept in `Waiting` until the chunk or the job changes, or their deadline passes. A method that returns
+`Lack | None` is one attempt at a request: None means that it is answered, and a `Lack` makes its timeout error.
+
+Rank 0 *assigns* a key its value (init, broadcast), and the key's `epoch` counts these assignments. Rank 0 then
+*defines* the key on the servers. Other ranks *declare* how they see it, which is checked against that definition.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ from kvstore.values.dtypes import accumulator, named_dtype
 NEAR = 8
 """A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
 JOB = "job"
-"""The subject of waits that any push or assignment may end."""
+"""Requests that do not wait for one chunk wait under this name, and are retried whenever `_changed` was set."""
 
 
 class Shard:
@@ -154,9 +158,10 @@ class Shard:
         self._acknowledge(sender, message)
 
     def _acknowledge(self, sender: str, push: messages.Push, near: int = NEAR) -> None:
-        """Acknowledge a push, or let that wait while its worker is far ahead, so that credits hold the worker back.
+        """Acknowledge a push, or delay that to slow a worker that is far ahead: it limits its unacknowledged pushes.
 
-        A push that came too early to be kept is asked for again when its round is near.
+        The answer waits until the push is at most `near` rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept;
+        `near` then becomes that limit, and the answer is `Again` instead of `Ack`.
         """
         far = max(push.entries, key=self._ahead, default=None)
         ahead = self._ahead(far) if far else 0
@@ -255,7 +260,7 @@ class Shard:
         if stored.sync:
             fresh.done = Counter({JOINT: entry.round})
         if chunk is not None and chunk.value.size == value.size:
-            # Pushes of the whole key, when it had another size, are not of this one.
+            # Open rounds carry over, except those with pushes that encode the whole key in its old shape.
             fresh.open = {place: push for place, push in chunk.open.items() if not (reshaped and push.whole_key)}
         stored.chunks[entry.chunk] = fresh
         stored.latest_epoch = entry.epoch
@@ -304,7 +309,7 @@ class Shard:
         definition, stored = self._definitions[entry.key], self.stored.get(entry.key)
         if stored is None or stored.latest_epoch < definition.epoch:  # in its present shape it has no chunk here
             stored = new_key(definition)
-        # An asynchronous worker may go on anywhere: its pushes have numbers of their own.
+        # A replacement worker enters after the latest round, but numbers its asynchronous pushes independently.
         latest = entry.round if message.enters and not stored.sync else max(entry.round, stored.latest_round)
         if message.enters:
             self.workers.enter(message.rank, entry.key, latest)

@@ -1,9 +1,9 @@
 """One server's part in a snapshot: each chunk as it was right after a certain round, written while training goes on.
 
 Pure. A worker says between two of its steps how often it has pushed each key. That reaches this server before the
-worker's next push, without which no later round can complete, so no chunk is beyond its round by then. Chunks that are
-there are taken at once, the others when their round is applied. Values are never written again, so a reference is
-enough; the optimizer's arrays change in place and are copied.
+worker's next push, without which no later round can complete, so no chunk is beyond its round by then. Chunks that have
+reached it are taken at once, the others when it is applied. Values are never changed in place, so a reference is
+enough; the optimizer's arrays are, so they are copied.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class SnapshotWriter:
         self._part: _Part | None = None
 
     def take(self, message: TakeSnapshot, shard: Shard, snapshot: Snapshot, server: int) -> Future[None]:
-        """Take what `message` asks for, as the part number `server`; return what is done once the file is written.
+        """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
 
         Raises:
             ConfigError: there is nothing worth keeping. ProtocolError: it comes too late.

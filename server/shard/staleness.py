@@ -1,8 +1,8 @@
-"""Bounded staleness of asynchronous keys: who waits, which pushes are dropped or scaled, and a count of them. Pure.
+"""Bounded staleness of asynchronous keys: which pushes are dropped or scaled, and a count of them. Pure.
 
-A push is k - v updates old if k updates were made when it is applied and v when its worker's last pull was answered.
-Under `block` (stale synchronous parallel: Ho et al. 2013) what counts is rounds: the pull of a worker that has pushed c
-times waits while the slowest live worker has pushed less than c - T times.
+The age of a push is the number of updates made since its worker's last pull. A push older than the key's bound T is
+dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013) all pushes
+count fully, but a worker's pull waits while it is over T pushes ahead of the slowest live one (`Updates.behind`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Staleness:
 
     def factor(self, stored: StoredKey, chunks: Sequence[StoredChunk], rank: int) -> float:
         """Return what to multiply a push of `rank` by, 0 to drop it; `chunks` are those that are updated together."""
-        if rank == JOINT:
+        if rank == JOINT:  # a synchronous round is never stale
             return 1.0
         old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
         self._counts[min(max(old, 0), MOST)] += 1

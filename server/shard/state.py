@@ -1,6 +1,6 @@
-"""Everything a server holds of one chunk, out to `save` and back from `load`, by the names of `kvstore/values/state`.
+"""Reads a chunk's state for `save`, and restores it for `load`. `kvstore/values/state` names the arrays. Pure.
 
-Pure. The wire names nothing but what the installed optimizer itself declares.
+Of optimizer state, a message can set only the arrays that the installed optimizer creates itself.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvstore.terms import Frame
 from kvstore.values.dtypes import accumulator, as_bytes_view, is_float
 from kvstore.values.state import MASTER, OPTIMIZER, SERVER_INCREMENTS, UNSENT, VALUE, Arrays, below, from_frames
 
-_INCREMENTS = re.compile(re.escape(SERVER_INCREMENTS) + "(-1|[0-9]{1,7})")
+_INCREMENTS = re.compile(re.escape(SERVER_INCREMENTS) + "(-1|[0-9]{1,7})")  # ends in a rank, or -1 for JOINT
 
 
 def held_arrays(chunk: StoredChunk) -> Arrays:
@@ -50,8 +50,8 @@ def write_state(
     chunk: StoredChunk,
     optimizer: Optimizer[Any] | None,
 ) -> None:
-    """Set what the message names of value, master and increments, and the optimizer's state: without any it starts
-    afresh. Where the message has no step, the value alone is set.
+    """Restore a chunk from the message's arrays (see `StoredChunk`). If none is the optimizer's, its state is reset. A
+    message without a `step` sets only the value.
 
     Raises:
         CheckpointError: names, sizes or dtypes do not fit the key or the optimizer; nothing is changed.
@@ -79,7 +79,7 @@ def write_state(
 
 
 def _check(message: WriteState, arrays: Arrays, chunk: StoredChunk, fresh: Arrays) -> None:
-    """Raise CheckpointError unless each array is one that the chunk can have, beside the right ones."""
+    """Raise CheckpointError unless the arrays' names, sizes and dtypes fit the chunk and the optimizer."""
     expected = {VALUE: chunk.value, **{OPTIMIZER + name: array for name, array in fresh.items()}}
     if is_float(chunk.value.dtype) and VALUE in arrays:
         expected[MASTER] = expected[UNSENT] = chunk.master

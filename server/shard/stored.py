@@ -21,7 +21,7 @@ from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.dtypes import named_dtype
 
 JOINT = -1
-"""Stands for the pushing rank where a round is everybody's."""
+"""Used in place of a rank for the rounds of a synchronous key, which belong to all workers together."""
 
 
 class Difference(NamedTuple):
@@ -40,8 +40,8 @@ class StoredChunk:
     `master` (flat, accumulator dtype) is what optimizers see, and `value` (flat, the key's dtype) what is pulled. They
     are one array unless the key is half precision or an optimizer's values travel encoded (`publish`). Both may be on
     their way to workers, so they are replaced, never written. `version` changes whenever the value does, and
-    `difference` is how workers come from an earlier version to this one, where that is known. `unsent` (as `master`) is
-    what encoded sums have left out, and a part of the next sum.
+    `difference` is how workers come from an earlier version to this one, where that is known. `unsent` is the residual
+    of compressed pulls of sums; it is added to the next sum.
 
     Rounds belong to all workers together (JOINT), single pushes of an asynchronous key to their rank. `done` counts
     those that were applied. By (rank or JOINT, number), `open` has those that are not applied yet, and `failures` tells
@@ -56,7 +56,7 @@ class StoredChunk:
     start: int
     master: Array
     value: Array
-    epoch: int = 0
+    epoch: int = 0  # how many assignments (init, broadcast) it has had
     assigned: int = 0
     """Sequence number of the assignment that set `epoch`."""
     step: int = 0
@@ -109,7 +109,8 @@ class StoredKey:
 
     `staleness` is the bound of an asynchronous key, -1 for none, and `on_stale` what happens beyond it.
     `pull_codec` encodes its values for workers, None for raw.
-    `WriteState` explains `earlier`, and `KVStore._extrapolate` explains `extrapolated`.
+    `earlier` is added to this job's round numbers to get those of the whole training, after a checkpoint was loaded.
+    With `extrapolated`, a sum that lacks some workers is scaled up as if all had pushed.
 
     With `on_one_server` all chunks lie here, and an optimizer updates them together. `state` then holds its arrays of
     the whole key.

@@ -63,7 +63,7 @@ from kvstore.terms import Frame, OnStale, Role
 
 MAX_ROUNDS_AHEAD = 256
 """A push that is further ahead of the slowest worker is not kept: the server asks for it again later."""
-KEPT_FAILURES = 16
+KEPT_FAILURES = 16  # a chunk remembers the errors of this many void rounds
 INTEGERS = "biu"
 """Kinds of element types that travel raw. No optimizer updates them: such a key holds the sum of its last round."""
 
@@ -324,7 +324,7 @@ class Updates:
             for part in chunks:
                 publish(stored, part, new[part.span] if together else new, is_sum=False)
                 part.state = {name: array[part.span] for name, array in state.items()} if together else state
-        except Exception as error:  # own rules run here: whatever they raise is the pushing users' to see
+        except Exception as error:  # user-defined optimizers run here: report whatever they raise to the workers
             text = f"the optimizer failed on key {stored.key!r}: {type(error).__name__}: {error}"
             return ServerError(f"{text}; the value is unchanged", key=stored.key)
         for part in chunks:
@@ -352,7 +352,7 @@ def _divided(total: Array, count: int) -> Array:
     """Return total / count, rounded down for integers. Booleans, whose sum is a logical or, stay as they are."""
     if total.dtype.kind == "f":
         np.divide(total, total.dtype.type(count), out=total)
-    elif total.dtype.itemsize < 8 and total.dtype.kind != "b":  # too small for `count`, perhaps
+    elif total.dtype.itemsize < 8 and total.dtype.kind != "b":  # `count` may not fit into this dtype
         total = np.floor_divide(total, count, dtype=np.int64).astype(total.dtype)
     elif total.dtype.kind != "b":
         np.floor_divide(total, total.dtype.type(count), out=total)

@@ -13,12 +13,12 @@ from kvstore.network.wire import batched
 from kvstore.terms import Failure, Frame
 
 Lack: TypeAlias = Callable[[], KVStoreError]
-"""Says what a request has waited for in vain."""
+"""Makes the error for a request that times out, which says what it was waiting for."""
 
 
 @dataclass(eq=False, slots=True)
 class Waiter:
-    """A request. `attempt` answers it, or raises why it never will, or returns what it lacks as yet."""
+    """A request. `attempt` answers it and returns None, or returns a `Lack` if it must wait, or raises if it fails."""
 
     sender: str
     sequence: int

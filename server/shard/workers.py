@@ -77,7 +77,7 @@ class Workers:
         return rank not in self.gone and self._successors[rank][1] == sender
 
     def check(self, sender: str, message: Message) -> None:
-        """Refuse messages about values of a worker that was taken for lost, where rounds have gone on without it.
+        """Keep a worker that was taken for lost from reading or writing values, if rounds go on without it.
 
         Raises:
             PeerLostError: the sender is such a worker.

@@ -110,7 +110,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
 
 
 def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStoreError]:
-    """Run all calls at once; return their results, or the errors that they raise, also where one is not done in time.
+    """Run all calls at once; return for each its result, its error, or a timeout error if it is not done in time.
 
     Name resolution cannot be given a deadline; a thread that hangs in it is left behind and ends with the process.
     """

@@ -168,14 +168,14 @@ def _settings(job: JobStatus) -> list[str]:
     for rank, answer in job.answers.items():
         servers.setdefault(f"optimizer: {optimizer_summary(answer.optimizer)}", []).append(rank)
         servers.setdefault(f"compression: {compression_summary(answer.compression)}", []).append(rank)
-    alike = len(servers) <= 2
+    alike = len(servers) <= 2  # one optimizer and one compression setting
     return [
         plain(text if alike else f"{text} (server {', '.join(map(str, ranks))})") for text, ranks in servers.items()
     ]
 
 
 def _staleness(job: JobStatus) -> Table:
-    """Count asynchronous pushes by age in updates; 1 to 2, 3 to 4, 5 to 8, ... are counted together."""
+    """Count asynchronous pushes by age in updates, in bins that end at powers of two: 0, 1, 2, 3 to 4, 5 to 8, ..."""
     shown = table("Staleness of asynchronous pushes", ("updates old",), ("pushes", "share"))
     counts: Counter[int] = Counter()
     for old, pushes in (pair for answer in job.answers.values() for pair in answer.staleness):
@@ -212,14 +212,14 @@ def _gossip_workers(status: Status, gossip: GossipStatus) -> Table:
     speeds = {rank: dict(zip(gossip.ranks, row, strict=True)) for rank, row in rows}
     for process in sorted(status.processes, key=lambda process: process.rank):
         rank, peer, to_others = process.rank, peers.get(process.rank, -1), speeds.get(process.rank, {})
-        speed = f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
+        to_peer = f"{to_others[peer] / 1e6:.3g}" if to_others.get(peer, -1) >= 0 else "?" if peer in to_others else ""
         if len(to_others) <= _SHOWN:
             signs = (_SELF if to == rank else _mark(speed, gossip.threshold) for to, speed in to_others.items())
             shown_links = "".join(signs)
         else:
             shown_links = str(sum(speed > gossip.threshold for speed in to_others.values()))
         seen, met = f"{process.age:.1f} s ago", "" if peer < 0 else str(peer)
-        shown.add_row(str(rank), process.state, seen, met, speed, shown_links)
+        shown.add_row(str(rank), process.state, seen, met, to_peer, shown_links)
     return shown
 
 
