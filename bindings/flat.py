@@ -9,8 +9,8 @@
     flat.free(kv)
 
 **Nothing raises.** A function returns the number it was asked for, or 0; -1 says that it failed (`type`: None), and
-then `last_error()` says why. The calls and their arguments are those of MXNet's C API, which `c_api/` makes of them;
-what they do is said in `kvstore.store`.
+then `last_error()` says why. The calls and their arguments follow MXNet's C API, which `c_api/` builds on top of them.
+`kvstore.store` documents what they do.
 
 **Keys** are a list of str or of int. As in MXNet a key may occur several times, once for each device's array: pushed
 ones are summed, pulled ones all get the value. **Buffers** are arrays of any library that the store takes, or objects
@@ -39,7 +39,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 numbers = itertools.count(1)
-"""The numbers of handles. None is used twice, so the use of a freed handle is noticed."""
+"""The source of new handles. No number is used twice, so the use of a freed handle is noticed."""
 _stores: dict[int, KVStore] = {}
 _failure = threading.local()
 
@@ -52,7 +52,7 @@ def reported(failed: Any) -> Callable[[Callable[P, R]], Callable[P, R]]:
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             try:
                 return function(*args, **kwargs)
-            except Exception as error:  # whatever it is: nobody above this can catch it
+            except Exception as error:  # callers in other languages cannot catch exceptions
                 _failure.text = f"{error.__class__.__name__}: {error}"
                 return cast(R, failed)
 
@@ -77,7 +77,7 @@ def create(name: str) -> int:
 
 @reported(-1)
 def free(handle: int) -> int:
-    """Finish what was pushed, leave the job and forget the handle, also where it fails with an earlier push's error."""
+    """Complete pending pushes and leave the job. The handle is freed even if an earlier push's error is reported."""
     store = _store(handle)
     del _stores[handle]
     store.close()
@@ -149,7 +149,7 @@ def set_gradient_compression(handle: int, num_params: int, keys: Sequence[str], 
 
 @reported(-1)
 def set_optimizer(handle: int, keys: Sequence[str], vals: Sequence[str]) -> int:
-    """Let sums update values: `keys` are 'name' and that optimizer's parameters, `vals` their values as text."""
+    """Set the store's optimizer: `keys` are 'name' and that optimizer's parameters, `vals` their values as text."""
     params = _parameters(keys, vals)
     if "name" not in params:
         raise ParameterError("set_optimizer needs the parameter 'name', 'sgd' for example", parameter="name")

@@ -31,7 +31,7 @@ _log = logging.getLogger("kvstore")
 
 
 class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
-    """Lets each worker train by itself, with its own Trainer, and all meet once in `every` steps of the optimizer.
+    """Lets each worker train with its own Trainer, and synchronises their models once in `every` optimizer steps.
 
     Only parameters that are trained travel: with peft's LoRA the adapters, a few megabytes. These begin with rank 0's
     values. Frozen ones are not compared: load the same model on all workers.
@@ -64,7 +64,7 @@ class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers
         trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         self._local = LocalSteps(trained, self._every, **self._settings)
         self._local.keep(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
-        if self._local.steps:  # the job went on from a snapshot, or without this worker
+        if self._local.steps:  # the job resumed from a snapshot, or this worker replaces a lost one
             state.global_step = self._local.steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:

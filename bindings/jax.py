@@ -13,8 +13,8 @@
         updates, state = update(grads, state, params)
         params = optax.apply_updates(params, updates)
 
-`average_gradients(kv)` is the same as a link of `optax.chain`. Each of them talks to other processes, so it stands
-outside of what `jax.jit` compiles. For one round in 100 steps, `kvstore.LocalSteps` takes dictionaries of jax's arrays.
+`average_gradients(kv)` does the same inside `optax.chain`. These functions talk to other processes, so call them
+outside `jax.jit`. To synchronise only every 100 steps, use `kvstore.LocalSteps`, which takes dictionaries of arrays.
 
 Every rank makes the same calls in the same order, with trees of the same form, shapes and types.
 """
@@ -39,11 +39,11 @@ if jax.__version_info__ < OLDEST:
     raise ImportError(f"kvstore.bindings.jax needs JAX {wanted} or later, not {jax.__version__}: {_ADVICE}", name="jax")
 
 _KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
-"""The keys of averages that a store has."""
+"""The keys that `average` has already created in each store."""
 
 
 def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
-    """Return a tree like this one with rank 0's values, bit for bit, each where the leaf here lies.
+    """Return a tree like this one with rank 0's values, bit for bit. Each leaf stays on its device.
 
     Args:
         kv: a store that sums in rounds, such as 'dist_sync'.
@@ -51,7 +51,7 @@ def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
         name: tells trees apart whose leaves have the same paths but other shapes.
 
     Raises:
-        NotSupportedError: within `jax.jit`. ConfigError: an asynchronous store, or this worker came for a lost one.
+        NotSupportedError: within `jax.jit`. ConfigError: an asynchronous store, or this worker replaces a lost one.
         KVStoreError: as `KVStore.broadcast`.
     """
     keys, leaves, form = _flatten(kv, tree, f"broadcast/{name}")
@@ -66,7 +66,7 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
     keys, leaves, form = _flatten(kv, tree, f"average/{name}")
     known = _KEYS.setdefault(kv, set())
     if new := {key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known}:
-        kv._extrapolate(*new)
+        kv._extrapolate(*new)  # if workers are lost, servers scale these sums up to `num_workers`
         kv.broadcast(list(new), list(new.values()))
         known.update(new)
     sums = kv.pushpull(keys, leaves) if keys else []
@@ -93,7 +93,7 @@ def average_gradients(kv: KVStore, name: str = "") -> Any:
 
 
 def _flatten(kv: KVStore, tree: Any, prefix: str) -> tuple[list[str], list[Any], Any]:
-    """Return the keys and arrays of the leaves, and what makes a tree of them."""
+    """Return a key for each leaf, the leaves as arrays, and the tree's structure."""
     if kv.type.endswith("_async"):
         raise ConfigError(f"a {kv.type!r} store has no rounds in which all workers take part: create a 'dist_sync' one")
     if kv.replaces:

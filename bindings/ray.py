@@ -1,7 +1,7 @@
 """Ray: the workers of a trainer of Ray Train, or tasks and actors of any kind, share a job.
 
-An actor on the driver's node runs scheduler and servers, so that no other node takes values along when it dies. Ray
-starts a worker that died once more, and the newcomer goes on from the values and the round of the others.
+An actor on the driver's node runs the scheduler and the servers, so no values are lost when another node dies. Ray
+restarts a worker that died, and the new one continues from the job's current values and round.
 
 Ray Train:
 
@@ -39,13 +39,13 @@ try:
     from ray.train.backend import Backend, BackendConfig
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    _ = Backend.has_replica_groups
+    _ = Backend.has_replica_groups  # older versions lack this attribute
 except (ImportError, AttributeError) as error:
     text = f"kvstore.bindings.ray needs Ray Train 2.56 or later ({error}): pip install '.[ray]' in a clone"
     raise ImportError(text) from error
 
 PATIENCE = 180.0
-"""Seconds in which Ray has to start the actor, and the actor the scheduler."""
+"""The timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
 
 
 class Job:
@@ -87,7 +87,7 @@ class KVStoreConfig(BackendConfig):  # type: ignore[misc]  # ray is not read by 
 class KVStoreBackend(Backend):  # type: ignore[misc]
     """Lets all workers of a trainer enter one job, also those that Ray starts later."""
 
-    has_replica_groups = True  # each worker is one, which Ray replaces alone
+    has_replica_groups = True  # each worker is a group of its own, so Ray restarts only the one that died
 
     def __init__(self) -> None:
         self._job: Job | None = None

@@ -34,7 +34,7 @@ CHUNK_ELEMENTS = 262_144
 SHARES = 4
 """A smaller key is divided into up to this many chunks, so that several servers share its transfer."""
 BLOCK = 4096
-"""Codecs rotate or scale at most this many elements together."""
+"""The most elements that a codec rotates or scales together by default. Chunks begin at multiples of it."""
 LEAST_CHUNK = 12 * BLOCK
 """Fewer elements are not worth a chunk of their own, which takes 0.1 to 0.2 ms of computing whatever it holds."""
 
@@ -42,8 +42,8 @@ LEAST_CHUNK = 12 * BLOCK
 def chunk_length(elements: int, most: int = CHUNK_ELEMENTS) -> int:
     """Return the length of every chunk of a key but the last. It is a multiple of `BLOCK`, and at most `most`.
 
-    It depends on the key alone, so that results are equal for any number of servers. Large keys have as few chunks as
-    possible: a model with them has many, which fill all servers.
+    It depends on the key alone, so that results are equal for any number of servers. Large keys get as few chunks as
+    possible, since a model with large keys has enough chunks to occupy all servers anyway.
     """
     count = -(-elements // most) if elements >= most else max(min(SHARES, elements // LEAST_CHUNK), 1)
     return min(most, max(1, -(-elements // (count * BLOCK))) * BLOCK)
@@ -93,8 +93,8 @@ class Context(msgspec.Struct, frozen=True, eq=False):
     """Says which chunk is being encoded or decoded.
 
     The chunk holds the elements `offset .. offset + n` of the flattened key, whose type is `dtype`. `round` numbers
-    this worker's pushes of the key from 1, and `earlier` counts those before a `load`, which `round` leaves out. Only
-    encoders may rely on `rank`, `seed`, `shape` and `earlier`.
+    this worker's pushes of the key from 1. `earlier + round` is the push's number in the whole training, including the
+    rounds before a checkpoint was loaded. Only encoders may rely on `rank`, `seed`, `shape` and `earlier`.
     """
 
     key: Key
@@ -146,7 +146,7 @@ class Codec(ABC):
     """Its bias does not average out, so that stores of several workers refuse it."""
 
     masks_momentum: ClassVar[bool] = False
-    """It stops the momentum of what it sent (Lin et al. 2018, arXiv:1712.01887, section 3.2)."""
+    """The momentum of the elements that it sent is set to zero (Lin et al. 2018, arXiv:1712.01887, section 3.2)."""
 
     largest_norm: float = math.inf
     """The l2 norm to which a gradient is clipped before it enters the momentum."""
@@ -161,7 +161,7 @@ class Codec(ABC):
     takes_feedback: bool = True
     """Error feedback does not diverge: the error is smaller than the input, at least on average."""
     largest: float = 1e35
-    """Its range: elements of a larger magnitude may be cut off, whatever the others are."""
+    """The largest magnitude that it is sure to represent; larger elements may be clipped."""
     suits_pulls: bool = False
     """The error of one message is well below what it encodes, so that servers may send values with it."""
     pull_condition: ClassVar[str] = ""
@@ -219,9 +219,9 @@ class Codec(ABC):
             self.add_all(opened, out)
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
-        """The share of the elements that this payload sends as something else than zero, perhaps estimated.
+        """The share of the elements that this payload sends as non-zero, perhaps estimated.
 
-        Codecs that send some of the elements say in the meta how many; nobody may have checked this number.
+        Sparse codecs give their number as `count` in the meta. It is clamped, since the payload may be unchecked.
         """
         count = payload.meta.get("count")
         return min(max(count, 0), ctx.n) / ctx.n if isinstance(count, int) else 1.0
@@ -240,7 +240,7 @@ class FusedFeedback(Codec):
 
     @abstractmethod
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """residual <- residual + x - decoded, in place. Not called where `max_bytes` is not below raw."""
+        """Encode, and do residual += x - decoded in place. Called only if `max_bytes` is below the raw size."""
 
 
 class Scaled(Codec):

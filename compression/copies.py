@@ -1,8 +1,8 @@
 """Copies of one array in several processes, kept equal bit for bit by encoded differences.
 
-The owner of the array encodes what the copies lack, once for all of them, and adds what that decodes to to a copy of
-its own, by the same function as everybody else. So it knows what the others hold, and whatever an encoding leaves out
-is part of the next difference.
+The owner of the array keeps a copy too. It encodes the difference between the array and that copy, and every process,
+the owner included, adds the decoded difference by `add_difference`. So the owner knows exactly what the others hold,
+and whatever an encoding leaves out is part of the next difference.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvstore.compression.conversions import as_float32, largest, saturated
 from kvstore.compression.kernels.choose import kernels_for
 
 WIDE = (np.float32, np.float64)
-"""Element types in which sums are made as they are; others go by way of float32."""
+"""Copies of these types are added to directly; narrower ones are converted to float32 and back."""
 
 
 def encode_difference(difference: Array, codec: Codec, ctx: Context) -> Payload | None:

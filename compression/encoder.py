@@ -12,7 +12,7 @@ or a counter: it has no momentum either, so that its sums are exact.
 
 Error feedback: p = gradient + residual; send C(p); residual = p - C(p) (Seide et al. 2014; Karimireddy et al. 2019,
 arXiv:1901.09847). With `momentum` the gradient is replaced by u = m u + g first (momentum correction, Lin et al. 2018,
-arXiv:1712.01887); u is kept here, so the optimizer needs none. A codec of whole keys makes one part of all chunks.
+arXiv:1712.01887); u is kept here, so the optimizer needs none. A codec of whole keys makes a single payload per key.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ from kvstore.parameters import FLOAT32_MAX
 from kvstore.terms import Key
 
 _RAW = NoneCodec()
-_WHOLE = ("residual", "momentum")
-_STATE = re.compile(r"state/[^/]+/[0-9]{1,18}/[^/]+")
+_WHOLE = ("residual", "momentum")  # the saved arrays that cover the whole key
+_STATE = re.compile(r"state/[^/]+/[0-9]{1,18}/[^/]+")  # all others: state/codec/chunk's offset/field
 
 
 class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
@@ -77,9 +77,9 @@ class Prepared(msgspec.Struct, frozen=True, eq=False):
 
     flat: 1-d contiguous, the key's dtype; the caller's own memory where that was contiguous.
     codec: None where all of the key travels raw. feedback: the residual keeps what the codec leaves out.
-    nonfinite: elements that are not finite (only with propagate).
+    nonfinite: the number of elements that are not finite (only with on_nonfinite='propagate').
     bound: no element of gradient + residual, nor of the new momentum, is larger.
-    momentum: the factor m of the momentum correction. clip: what the gradient is multiplied by before it.
+    momentum: the factor m of the momentum correction. clip: the factor, at most 1, that clips the gradient's norm.
     """
 
     encoder: KeyEncoder
@@ -127,7 +127,7 @@ class KeyEncoder:
         self.n = n
         self.dtype = np.dtype(dtype)
         self.rank = rank
-        self.place = place  # among the devices that push this key; each draws random numbers of its own
+        self.place = place  # the number of this device among those that push the key; it varies the random numbers
         self.chunk_elements = chunk_length(n, chunk_elements)
         self.chunk_starts = range(0, max(n, 1), self.chunk_elements)  # an empty key has one empty chunk
         self.residual: Array | None = None
@@ -136,8 +136,8 @@ class KeyEncoder:
         """No element of residual or momentum is larger. This rules out an overflow without reading them."""
         self.sent = SentShare()
         self.earlier = 0
-        """The number of pushes before a `load`, which `round` does not count. It may be negative."""
-        self._states: dict[int, Mapping[str, Any]] = {}
+        """Added to `round`, it gives the push's number in the whole training. A `load` may make it negative."""
+        self._states: dict[int, Mapping[str, Any]] = {}  # the codec's state, by the chunk's offset
         self._states_of = ""  # the type of the codec that they belong to
 
     def prepare(self, gradient: Array, params: Params, round: int = 1) -> Prepared:
@@ -194,7 +194,7 @@ class KeyEncoder:
             yield EncodedChunk(index, start, n, name, payload, n * self.dtype.itemsize, n > self.chunk_elements)
         if not prepared.feedback:
             self.residual = None  # all of it was sent
-        elif not isinstance(codec, FusedFeedback):
+        elif not isinstance(codec, FusedFeedback):  # its error may exceed its input, and so the bound
             self.bound = max(self.bound, kernels_for("dense", self.residual).max_abs(self.residual))
         self.sent.weigh(prepared.flat, self.residual, prepared.round)
 
@@ -251,14 +251,14 @@ class KeyEncoder:
         """Return the factor that limits the gradient's norm to what the codec asks for."""
         limit = math.inf if codec is None else codec.largest_norm
         size = 0.0 if limit == math.inf else norm(flat, self.chunk_elements)
-        return limit / size if limit < size < math.inf else 1.0
+        return limit / size if limit < size < math.inf else 1.0  # a non-finite gradient is not clipped
 
     def _largest(self, flat: Array, momentum: float) -> tuple[float, int]:
         """A bound on |momentum * u + gradient + residual|, and how many of its elements are not finite as float32."""
         max_abs = kernels_for("dense", flat).max_abs
         step = self.n if self.dtype == np.float32 else self.chunk_elements  # others are converted piece by piece
         pieces = [max_abs(as_float32(flat[start : start + step])) for start in range(0, self.n, step)]
-        bound = float(max(pieces)) + self.bound * (1 + momentum)
+        bound = float(max(pieces)) + self.bound * (1 + momentum)  # self.bound covers both the residual and u
         if bound <= FLOAT32_MAX and not any(map(math.isnan, pieces)):
             return bound, 0
         total = self._total(flat, momentum, slice(None))  # the bound may be far too large: count exactly
@@ -281,7 +281,7 @@ class KeyEncoder:
         """Make residual, momentum and the codec's state ready for a push that can no longer be refused."""
         name = "" if prepared.codec is None else prepared.codec.params.type
         if name != self._states_of:
-            self._states.clear()  # of the codec before; residual and momentum are kept
+            self._states.clear()  # they belong to the previous codec; residual and momentum are kept
         self._states_of = name
         if prepared.feedback or self.residual is not None:
             self.residual = self._on_device_of(prepared.flat, self.residual)
@@ -296,7 +296,7 @@ class KeyEncoder:
         it does not get smaller, or is not finite    raw: gradient + residual, and the residual is 0
         feedback, as a part of the codec's pass      `encode_feedback` updates the residual
         feedback, by the general rule                `encode`; the residual is what was left out
-        no feedback                                  `encode`; the residual, of an earlier codec, was sent too
+        no feedback                                  `encode`; a residual left by an earlier codec is sent along
         """
         codec, part = prepared.codec, slice(ctx.offset, ctx.offset + ctx.n)
         x, residual = prepared.flat[part], None if self.residual is None else self.residual[part]

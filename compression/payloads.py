@@ -1,4 +1,4 @@
-"""What codecs share: parts of a payload, checked before they are believed, and how decoded values are added."""
+"""Helpers of all codecs: reading and validating the parts of a payload, and adding decoded values to an array."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _is_direct(out: Array) -> bool:
 
 
 def scales_and_codes(payload: Payload, scales: int, codes: int, largest: float, ctx: Context) -> tuple[Array, Array]:
-    """Take apart a payload of some float32 scales and then some bytes of codes, the largest of which is `largest`.
+    """Split a payload into `scales` float32 and `codes` bytes. `largest` is the largest value that a code stands for.
 
     PayloadError: another size, or a scale that is negative, NaN, or so large that a value would be infinite.
     """
@@ -102,7 +102,7 @@ def check_codes(codes: Array, kind: Format, ctx: Context) -> None:
 
 
 def payload_choice(payload: Payload, name: str, known: dict[str, Any], ctx: Context) -> str:
-    """The one of the known names that the payload's meta gives; PayloadError if there is none."""
+    """Return the meta's entry `name`; PayloadError unless it is one of `known`."""
     value = payload.meta.get(name)
     if not isinstance(value, str) or value not in known:
         raise payload_error(ctx, f"the payload's {name} is {value!r}, one of {', '.join(known)} is needed")

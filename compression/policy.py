@@ -42,7 +42,7 @@ class CompressionPolicy:
     """One setting for all keys (`default`, raw if None) and patterns of which the first that matches wins.
 
     Patterns are those of a shell (`*.bias`, `embed.*`), case counts; an integer key is matched as its decimal
-    text. Two policies that mean the same compare equal. `watch` belongs to the store that pushes by this policy.
+    text. Two policies that mean the same compare equal. `watch` warns if the settings do not suit the gradients.
     """
 
     default: Params | None = None
@@ -82,7 +82,7 @@ class CompressionPolicy:
     def pull_codec_for(self, key: Key, n_elements: int, dtype: np.dtype[Any]) -> Codec | None:
         """The codec by which servers send the values of one key back; None where they travel raw.
 
-        Raw are keys of integers, small keys, single numbers (a loss, a counter), and all whose `pull` is `none`.
+        Integer keys, small keys, single numbers (a loss, a counter) and all whose `pull` is `none` travel raw.
         """
         pull = self.params_for(key, n_elements, dtype).pull
         if pull == "none" or n_elements < max(2, pull.min_elements):
@@ -96,7 +96,7 @@ class CompressionPolicy:
             raise parameter_error("pull", "a codec", allowed)
 
     def check_workers(self, workers: int, outlasts: bool = False) -> None:
-        """Raise ParameterError if a codec does not suit this many workers, or a job that `outlasts` lost ones."""
+        """Raise ParameterError if a codec does not suit the job. `outlasts`: the job goes on when workers are lost."""
         for params in self.all_params():
             if outlasts and codec_class(params.type).accumulates:
                 allowed = f"another codec with min_workers: {params.type} adds to what lost workers have sent"
@@ -118,6 +118,7 @@ class CompressionPolicy:
     def _unless_small(params: Params, n_elements: int) -> Params:
         if n_elements >= params.min_elements:
             return params
+        # A small key travels raw but keeps the momentum, since the optimizer on the servers has none then.
         return RAW if not params.momentum else NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
 
 
@@ -150,7 +151,7 @@ def _run_once(params: Params) -> None:
     varied, equal, sparse = np.sin(np.arange(_ELEMENTS)), np.ones(_ELEMENTS), np.eye(1, _ELEMENTS)[0]
     for values in (varied, equal, sparse, np.linspace(-1, 1, 512)):
         x = values.astype(np.float32)
-        threshold_for(x)  # which the warnings of `SentWatch` name
+        threshold_for(x)  # `SentWatch` calls it for its warnings, with other codecs than 2bit too
         encoder = KeyEncoder("warm-up", x.size, x.dtype)
         for chunk in encoder.encode(encoder.prepare(x, params, params.warmup_rounds + 1)):
             codec = codec_named(chunk.codec)

@@ -203,7 +203,7 @@ def label(params: Params) -> str:
 
 
 def _text(value: object) -> str:
-    if isinstance(value, Params):  # of pulls
+    if isinstance(value, Params):  # the parameter `pull`
         if value == codec_named(value.type).params:
             return value.type
         texts = params_to_strings(value)

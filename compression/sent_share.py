@@ -37,13 +37,13 @@ class SentShare:
         self.elements = 0
         self.sent = 0.0
         self.unsent = 0.0
-        """The norm of the residual over that of the gradient, when it was last weighed."""
+        """The residual's norm divided by the gradient's, as `weigh` last estimated it."""
         self.only_zeros = False
         """Whether the gradient was 0 then."""
-        self._before = (0, 0, 0.0)  # the last push that was looked at: its round, and the two above without it
+        self._before = (0, 0, 0.0)  # the round of the last sampled push, and `elements` and `sent` before it
 
     def count(self, codec: Codec, payload: Payload, ctx: Context) -> None:
-        """Look at one chunk, if it is this push's turn."""
+        """Count what one chunk sends. Only rounds 1, 9, 17, ... are sampled."""
         if ctx.round % EVERY != 1 or not ctx.n:
             return
         if ctx.round != self._before[0]:
@@ -61,7 +61,7 @@ class SentShare:
         """Compare what is unsent with the gradient: in rounds 1, 2, 4, ... 64, and then in every 64th."""
         if round % 64 and round & (round - 1):
             return
-        sample = slice(None, None, gradient.size // SAMPLE | 1)  # odd, so that it is no column of a matrix
+        sample = slice(None, None, gradient.size // SAMPLE | 1)  # an odd stride, to avoid following a matrix's column
         size = norm(as_float32(gradient[sample]), SAMPLE)
         self.only_zeros = size == 0
         self.unsent = norm(residual[sample], SAMPLE) / size if residual is not None and 0 < size < math.inf else 0.0
@@ -89,7 +89,7 @@ class SentWatch:
 
     def __init__(self) -> None:
         self._told: set[Params] = set()
-        self._looks: Counter[Key] = Counter()  # in a row that found too little or too much
+        self._looks: Counter[Key] = Counter()  # consecutive looks that found an unusual share
 
     def look(self, pushes: Iterable[Prepared]) -> None:
         """In rounds 8, 16, ...: judge the keys by the push that `SentShare.count` looked at last."""
@@ -98,12 +98,12 @@ class SentWatch:
             codec, key = push.codec, push.encoder.key
             if push.round % EVERY or not isinstance(codec, Scaled) or codec.params in self._told:
                 continue
-            # Where a codec clips, what counts is how much of the gradient the clip leaves.
+            # dgc, the codec that masks momentum, sends a set share. Judge it by how much its clipping leaves.
             share = push.clip if codec.masks_momentum else push.encoder.sent.latest
             least, most = codec.usual_shares
             self._looks[key] = 0 if least <= share <= most else self._looks[key] + 1
             if self._looks[key] >= PATIENCE and (threshold := threshold_for(as_float32(push.flat))):
-                unfit[codec.params].append((push, share, threshold))  # there is something that could be sent
+                unfit[codec.params].append((push, share, threshold))  # threshold 0 would mean a gradient of zeros
         for params, weighed in unfit.items():
             self._told.add(params)
             self._warn(weighed)

@@ -55,11 +55,11 @@ except Exception as error:
         ffi.def_extern(name=name)(lambda *args: -1)
     ffi.def_extern(name="MXGetLastError")(lambda: text)
 """
-"""What Python runs first. Were it to raise, all calls would return 0, as if they had worked."""
+"""The code that Python runs first. It must not raise: cffi would then make all calls return 0, which means success."""
 
 
 def declarations(header: str) -> str:
-    """Return the text of a header without what is for the preprocessor."""
+    """Return the text of a header without its preprocessor directives, which cffi cannot parse."""
     plain = re.sub(r"^#ifdef __cplusplus$.*?^#endif$", "", header, flags=re.MULTILINE | re.DOTALL)
     return re.sub(r"^#.*$", "", plain, flags=re.MULTILINE)
 

@@ -1,4 +1,4 @@
-"""The store's calls of the C API: C's pointers in, calls of `flat` out. `kvstore.h` says what each function does.
+"""The store functions of the C API, which convert C's pointers and call `flat`. `kvstore.h` documents each one.
 
 `CALLS` has every function of the header by its name; `build` makes a library that calls them.
 """
@@ -25,7 +25,7 @@ from kvstore.terms import Key, Role
 from kvstore.values.dtypes import NDArray
 
 NODES = {1: Role.SCHEDULER, 2: Role.SERVER, 4: Role.WORKER}
-"""What MXKVStoreGetNumDeadNode adds up to a `node_id`."""
+"""The role that each bit of MXKVStoreGetNumDeadNode's `node_id` stands for."""
 
 _shown = threading.local()
 
@@ -36,7 +36,7 @@ def _last_error() -> Any:
 
 
 def _create(type: Any, out: Any) -> int:
-    address(out, "out")
+    address(out, "out")  # raises if it is NULL
     handle = flat.create(_text(type, "type"))
     if handle > 0:
         out[0] = ffi.cast("void *", handle)
@@ -124,7 +124,7 @@ def _both(vnum: int, vkeys: Any, onum: int, okeys: Any, vals: Any, outs: Any, pr
     return *keys, _arrays(vnum, vals, "vals"), _arrays(onum, outs, "outs"), priority
 
 
-@cache
+@cache  # keeps the string alive, since C holds a pointer to it
 def _lasting(text: str) -> Any:
     return ffi.new("char[]", text.encode())
 
@@ -136,7 +136,7 @@ _WITH_KEYS: dict[str, Callable[..., int]] = {
     "MXKVStorePushPull": lambda store, *arguments: flat.pushpull(store, *_both(*arguments)),
     "MXKVStoreBroadcast": lambda store, *arguments: flat.broadcast(store, *_both(*arguments)),
 }
-"""Each has a twin whose name ends in Ex and whose keys are texts; the type of the keys tells them apart."""
+"""Each has a variant whose name ends in Ex and whose keys are strings; `_keys` handles both."""
 
 _OF_STORES: dict[str, Callable[..., int]] = {
     **_WITH_KEYS,
@@ -184,7 +184,7 @@ CALLS: Mapping[str, Callable[..., Any]] = MappingProxyType(
 
 
 def connect(library: Any, functions: Any) -> None:
-    """Let the library's functions be `CALLS`. Args: the `ffi` and `lib` of the module that cffi made for it."""
+    """Bind the library's C functions to `CALLS`. The arguments are the `ffi` and `lib` of its cffi module."""
 
     def create(type: Any, out: Any) -> int:
         code = int(CALLS["MXKVStoreCreate"](type, out))
@@ -198,5 +198,5 @@ def connect(library: Any, functions: Any) -> None:
 
 
 def _free_stores() -> None:
-    if flat.free_all() < 0:  # the process ends: nobody can ask for it any more
+    if flat.free_all() < 0:  # the process is exiting, so nobody can call MXGetLastError any more
         sys.stderr.write(f"kvstore: {flat.last_error()}\n")

@@ -1,6 +1,6 @@
 """The arrays of the C API: NumPy arrays that C code knows by a handle. `kvstore.h` says what each function does.
 
-Functions raise what `calls` turns into a number for C.
+These functions raise exceptions, which `calls` turns into the return value -1.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def MXNDArrayCreate(shape: Any, ndim: int, dev_type: int, dev_id: int, delay_all
 
 
 def MXNDArrayFree(handle: Any) -> None:
-    array_of(handle)
+    array_of(handle)  # raises if the handle is unknown
     del _arrays[number(handle)]
 
 
@@ -102,7 +102,7 @@ def MXNDArraySyncCopyToCPU(handle: Any, data: Any, size: int) -> None:
 
 
 def MXNDArrayWaitToRead(handle: Any) -> None:
-    array_of(handle)
+    array_of(handle)  # nothing is ever pending, so this only checks the handle
 
 
 MXNDArrayWaitToWrite = MXNDArrayWaitToRead

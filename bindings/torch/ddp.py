@@ -29,7 +29,7 @@ Hook: TypeAlias = Callable[[Any, Any], Any]
 """(state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
 
 _REFUSED = -1
-"""The size that a rank announces in place of its message's when it refuses its gradient."""
+"""A rank announces this as the size of its message when it refuses to send NaN or infinity."""
 _PUSHES = msgspec.msgpack.Decoder(list[tuple[str, int, list[EncodedChunk]]])
 """Reads the message of one rank: for each gradient its name, its round and its chunks."""
 
@@ -84,7 +84,7 @@ def _hook_for(average: Callable[[dict[str, Tensor], Any], Any]) -> Hook:
 
 
 def _future(handle: Handle, buffer: Tensor, divisor: int) -> Any:
-    """A future of the buffer's mean. An error raised by `then`'s function is the only kind that DDP can read."""
+    """Return a future of the buffer's mean. It is chained by `then`, because DDP sees only errors raised there."""
     ended: Any = Future(devices=[buffer.device] if buffer.is_cuda else None)
 
     def finish(_: object) -> Tensor:
@@ -119,10 +119,10 @@ def codec_hook(compression_params: Compression = AUTO, process_group: Any = None
 
     def average(gradients: dict[str, Tensor], bucket: Any) -> Any:
         buffer = bucket.buffer()
-        work, take_up = exchange(codecs, gradients, process_group)
+        work, write_means = exchange(codecs, gradients, process_group)
 
         def decode(_: object) -> Tensor:
-            take_up()
+            write_means()
             return buffer
 
         return work.get_future().then(decode)
@@ -161,9 +161,9 @@ def average_shards(model: nn.Module, process_group: Any, compression_params: Com
     def average(name: str, shards: Tensor) -> None:
         """Average the shards of one module's gradients, which lie one after the other in a flat tensor."""
         # A parameter without a gradient makes the tensor shorter, which then needs a residual of its own.
-        work, take_up = exchange(codecs, {f"{name}/{shards.numel()}": shards}, process_group)
+        work, write_means = exchange(codecs, {f"{name}/{shards.numel()}": shards}, process_group)
         work.wait()
-        take_up()
+        write_means()
 
     for parameter in model.parameters():
         dist.broadcast(parameter.detach().to_local(), group=process_group, group_src=0)
@@ -189,7 +189,7 @@ def exchange(
     """Send the encoded gradients to all other ranks.
 
     Returns:
-        The work to wait for, and what then writes the means into `gradients`.
+        The all-gather to wait for, and a function to call afterwards, which writes the means into `gradients`.
 
     Raises:
         NonFiniteError: on all ranks; see `codec_hook`.
@@ -197,19 +197,19 @@ def exchange(
     try:
         message = codecs.encode(gradients)
     except NonFiniteError:
-        _sizes(process_group, _REFUSED)
+        _sizes(process_group, _REFUSED)  # the other ranks wait for our size; this makes them raise too
         raise
     sizes = _sizes(process_group, len(message))
     mine = torch.zeros(max(sizes), dtype=torch.uint8)
     mine[: len(message)] = torch.frombuffer(message, dtype=torch.uint8)
     gathered = [torch.empty_like(mine) for _ in sizes]
 
-    def take_up() -> None:
+    def write_means() -> None:
         messages = [message[:size].numpy() for message, size in zip(gathered, sizes, strict=True)]
         for name, total in codecs.mean(messages, gradients).items():
             gradients[name].copy_(torch.from_numpy(total).view_as(gradients[name]))
 
-    return dist.all_gather(gathered, mine, group=process_group, async_op=True), take_up
+    return dist.all_gather(gathered, mine, group=process_group, async_op=True), write_means
 
 
 def _sizes(group: Any, size: int) -> list[int]:
@@ -243,7 +243,7 @@ class GroupCodecs:
             params = self.policy.params_for(name, gradient.numel(), template.dtype)
             flat = host_view(gradient, name).reshape(-1)
             prepared.append(self.encoders[name].prepare(flat, params, self.rounds[name] + 1))
-        self.policy.watch.look(prepared)
+        self.policy.watch.look(prepared)  # warns if the codec's settings do not suit the gradients
         for name in gradients:
             self.rounds[name] += 1
         pushes = [(push.encoder.key, push.round, [*push.encoder.encode(push)]) for push in prepared]

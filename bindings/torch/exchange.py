@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
 _HOOKS: Any = WeakTensorKeyDictionary()
-"""The hook of each parameter: a new exchange takes parameters over, else both would send them."""
+"""The hook on each parameter. A new `GradientExchange` removes the old hook, or the gradient would be sent twice."""
 
 FUSED = 65_536
 """Small gradients wait until they have this many elements together, because each call of the store takes time."""
@@ -27,18 +27,18 @@ class GradientExchange:
     """Replaces gradients by their mean over all workers, once per step.
 
     A step begins with the first gradient after `restart`. A parameter's gradient is ready when the last of `passes`
-    backward passes has added to it; it leaves at once, small ones together, and the front layers' overtake others that
-    still wait to be sent. `finish` sends what is missing, the last gradients among it, and waits for all. Until then no
-    other worker can complete the step, so this one may still give it up, as after Ctrl-C, which may come anywhere.
+    backward passes has added to it. It is then sent at once (small ones in batches), with priority for the front
+    layers. Only the last gradients are held back until `finish`, which sends them and waits for all means. Before that
+    no other worker can complete the step, so this one can still abandon it, after Ctrl-C for example.
 
-    Autograd calls `_accumulated` in one thread per device. Whoever holds `_lock` owns all that changes here; a hook
-    lets go of it before its gradients are encoded, so other devices' threads go on meanwhile.
+    Autograd calls `_accumulated` in one thread per device. `_lock` guards all mutable state. A hook releases it before
+    its gradients are encoded, so that the threads of other devices can go on meanwhile.
 
-    Ctrl-C interrupts only waiting, and changes no state: `finish` may be called again, and waits for the same means.
+    `held` defers Ctrl-C except during waits. So an interrupted `finish` can be called again, and gets the same means.
     """
 
     def __init__(self, parameters: Parameters, keys: BindingKeys, passes: int = 1, scaler: Any = None) -> None:
-        """`passes`: backward passes per step. `scaler`: a torch.amp.GradScaler, whose scale is taken out on the way."""
+        """`passes`: backward passes per step. `scaler`: a torch.amp.GradScaler; gradients then travel unscaled."""
         self._parameters = parameters
         self._keys = keys
         self._passes = passes
@@ -50,7 +50,7 @@ class GradientExchange:
         self._ready: dict[str, Tensor] = {}
         self._sent: dict[str, tuple[Tensor, Handle | None]] = {}
         """Gradients that were handed over; None until the store has returned their handle."""
-        self._versions: dict[str, tuple[Tensor, int]] = {}
+        self._versions: dict[str, tuple[Tensor, int]] = {}  # for `_check_unchanged`
         self._begun = self._finished = False
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         accumulated = WeakMethod(self._accumulated)  # the parameters may outlive this exchange
@@ -75,8 +75,8 @@ class GradientExchange:
         """Send what was not sent, zeros where there is no gradient, and wait until all gradients are means.
 
         Raises:
-            KVStoreError: what the store says of a lost or late worker, for example; no gradient is written any more.
-                One with a `round`, as after NaN, makes all ranks leave out this step; `restart` begins the next.
+            KVStoreError: the store failed, as when a worker is lost or late; it has stopped writing to the gradients.
+                If the error has a `round`, as after NaN, all ranks skip this step, and `restart` begins the next.
             ConfigError: another exchange has taken over a parameter, one is trained that was frozen at first, or a
                 gradient was changed on its way.
         """
@@ -87,18 +87,18 @@ class GradientExchange:
             self._check_unchanged()
             self._parameters.check_fixed()
             for name in [name for name, (_, handle) in self._sent.items() if handle is None]:
-                self._ready[name], _ = self._sent.pop(name)  # Ctrl-C ended backward there
+                self._ready[name], _ = self._sent.pop(name)  # Ctrl-C came between `_take` and `_send`
             for name in self._parameters.tensors:
                 if name not in self._sent and name not in self._ready:
                     self._make_ready(name)
             self._send(self._take())
             errors = self._wait()
-            lasting = [error for error in errors if not skips_step(error)]
+            fatal = [error for error in errors if not skips_step(error)]
             store = self._keys.store
             if errors:
-                if store.num_workers == 1 or not lasting:  # all ranks are at the same step, so there may be a next one
+                if store.num_workers == 1 or not fatal:  # all ranks are at the same step, so there may be a next one
                     self._forget()
-                raise _explained([*lasting, *errors][0])
+                raise _explained([*fatal, *errors][0])
             self._finished = True
             factor = self._scale if store.average else self._scale / store.num_workers
             for name, (gradient, _) in self._sent.items():
@@ -195,14 +195,14 @@ class GradientExchange:
         return gradients
 
     def _send(self, gradients: dict[str, Tensor]) -> None:
-        """Give what `_take` returned to the store, whose errors `finish` raises: at the same place on all ranks."""
+        """Give what `_take` returned to the store. Errors are left to `finish`, so all ranks raise at one place."""
         if not gradients:
             return
         priority = max(self._priority[name] for name in gradients)
-        with held():  # Ctrl-C may end the wait for room, but must not come between sending and noting it
+        with held():  # Ctrl-C may end a wait in the store, but must not come between sending and updating `_sent`
             try:
                 handle = self._keys.exchange_async(gradients, priority=priority)
-                handle.interrupted = None
+                handle.interrupted = None  # Ctrl-C must not cancel the exchange, since `finish` may wait for it again
             except Exception as error:
                 handle = Handle("exchange of gradients")
                 handle.fail(error)
@@ -219,7 +219,7 @@ def _call_if_alive(method: WeakMethod[Any], name: str, tensor: Tensor) -> None:
 def _error_of(handle: Handle) -> Exception | None:
     try:
         handle.wait()
-    except Exception as error:  # of writing the sums too: it is raised once no gradient is written any more
+    except Exception as error:  # includes failures to write the sums; raised later, once all exchanges have ended
         return error
     return None
 

@@ -31,9 +31,9 @@ class LocalSteps:
             inner.zero_grad()
             local.step()                                    # every 100th call is a round
 
-    All ranks make it at the same place, start with rank 0's values, and call `step` equally often. The optimizer is the
-    worker's own and goes on through the rounds. Buffers, such as BatchNorm's statistics, start alike and are each
-    worker's own from then on.
+    All ranks create it at the same point of the program, start with rank 0's values, and call `step` equally often.
+    Each worker has its own optimizer, whose state carries over from round to round. Buffers, such as BatchNorm's
+    statistics, start equal and are not synchronised afterwards.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class LocalSteps:
             self._kept_states.add(model)
 
     def keep(self, *holders: Any) -> None:
-        """Let snapshots keep more of this worker than its buffers: `local.keep(inner, scheduler)`.
+        """Include more of this worker's state in snapshots than the model's buffers: `local.keep(inner, scheduler)`.
 
         It takes whatever has `state_dict` and `load_state_dict`, and in a resumed job loads their state. Call it before
         the first step; from then on, call `step` after theirs.
@@ -83,7 +83,7 @@ class LocalSteps:
 
     @property
     def steps(self) -> int:
-        """Steps that the training has behind it; see `kvstore.LocalSteps.steps`."""
+        """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
         return self._local.steps
 
     def step(self) -> None:
@@ -114,5 +114,5 @@ class LocalSteps:
 
 
 def _host_template(array: NDArray) -> Template:
-    """Describe a torch tensor on the host like this array: `torch.load` reads nothing else by default."""
+    """Describe a CPU tensor of this array's shape and type. By default `torch.load` refuses NumPy arrays."""
     return Template(array.shape, array.dtype, "torch", "cpu")

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 Loss: TypeAlias = Callable[[Tensor, Tensor], Tensor]
 """(outputs, targets) -> their mean loss, a single number."""
 
-_SAMPLES = "fit/samples"
+_SAMPLES = "fit/samples"  # the key that sums the batch sizes of all workers in each step
 
 
 class Module:
@@ -60,9 +60,9 @@ class Module:
     def fit(self, loader: Iterable[Any], epochs: int = 1, validation: Iterable[Any] | None = None) -> None:
         """Train. Every rank calls it with its own part of the data; rank 0 shows how far it is, and its mean loss.
 
-        The steps are those of one process with the workers' batches joined, also where batches have different sizes.
-        A worker that has no batch left takes part in the others' steps until the epoch ends for all (not where the
-        optimizer runs in the store: there all workers need equally many).
+        Each step equals that of a single process on all workers' batches combined, even if their sizes differ. A worker
+        that runs out of batches contributes zero gradients until the epoch ends for all. If the optimizer runs in the
+        store, neither holds: all batches have equal weight, and all workers need the same number of them.
 
         Args:
             epochs: how often to go through `loader`; a DistributedSampler is told the number of each.
@@ -75,7 +75,7 @@ class Module:
         if not isinstance(epochs, int) or epochs < 1:
             raise refused("epochs", repr(epochs), "an integer >= 1")
         if self.trainer.optimizer is not None:
-            self.kvstore._extrapolate(_SAMPLES)
+            self.kvstore._extrapolate(_SAMPLES)  # if workers are lost, servers scale this sum up like the gradients
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
         steps = len(loader) if isinstance(loader, Sized) else None
         console = Console(quiet=self.kvstore.rank != 0, highlight=False, markup=False, soft_wrap=True)
@@ -121,15 +121,15 @@ class Module:
             outputs = []
             for batch in [loader] if isinstance(loader, Tensor) else loader:
                 moved = self._moved(batch, least=1)
-                outputs.append(self.net(*(moved[:-1] or moved)).cpu())
+                outputs.append(self.net(*(moved[:-1] or moved)).cpu())  # drop the targets, if there are any
             return torch.cat(outputs) if outputs else torch.empty(0)
 
     def _run_epoch(self, loader: Iterable[Any]) -> Iterator[float]:
         """Yield, after each step with a batch, the mean loss over this worker's samples until then."""
         self.net.train()
         total_loss, seen = 0.0, 0
-        joint = self.trainer.optimizer is not None  # steps go on, with no batch (None) here, until no worker has one
-        times = self.kvstore.num_workers if self.kvstore.average else 1  # so that a mean is the sum, exactly
+        joint = self.trainer.optimizer is not None  # then this worker keeps stepping until no worker has a batch left
+        times = self.kvstore.num_workers if self.kvstore.average else 1  # cancels an averaging store's division
         for batch in chain(loader, repeat(None)) if joint else loader:
             *inputs, targets = [()] if batch is None else self._moved(batch)
             samples = len(targets)
@@ -141,7 +141,7 @@ class Module:
                 samples_of_all = int(of_all.wait())
                 if not samples_of_all:
                     break
-                share = samples * self.kvstore.num_workers / samples_of_all
+                share = samples * self.kvstore.num_workers / samples_of_all  # this batch's size over the mean size
             if loss is not None:
                 (loss * share).backward()
                 total_loss, seen = total_loss + float(loss.detach()) * samples, seen + samples

@@ -39,12 +39,12 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             loss(net(images), labels).backward()            # gradients leave while this runs
             optimizer.step()                                # waits for the means, then updates
 
-    All ranks make it at the same place, start with rank 0's parameters, and call `step` equally often. A parameter
+    All ranks create it at the same point, start with rank 0's parameters, and call `step` equally often. A parameter
     without a gradient on one rank counts as zero there. Learning-rate schedulers, gradient accumulation and
     `torch.amp.GradScaler` work as with any optimizer. To see or clip gradients before `step`, call `synchronize`.
     """
 
-    _step_supports_amp_scaling = False  # a GradScaler is to unscale the means, also for a fused optimizer
+    _step_supports_amp_scaling = False  # makes a GradScaler unscale the means itself, even for a fused optimizer
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         scaler: Any = None,
     ) -> None:
         """Args:
-            optimizer: an optimizer of torch.optim; it goes on to hold state and parameter groups.
+            optimizer: an optimizer of torch.optim; it continues to hold the state and the parameter groups.
             named_parameters: names for the keys, `net.named_parameters()`; None: parameter.0, parameter.1, ...
                 Those that the optimizer does not train start with rank 0's values too.
             kvstore: a synchronous store, or the name of one.
@@ -109,8 +109,8 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     def keep(self, *holders: Any) -> None:
         """Let snapshots keep more than the parameters, the optimizer and the scaler: `optimizer.keep(net, scheduler)`.
 
-        It takes whatever has `state_dict` and `load_state_dict`; of the trained module the buffers. All ranks call it
-        alike before the first step, and in a resumed job all get the state that one of them had.
+        It takes whatever has `state_dict` and `load_state_dict`; for the trained module, it adds only the buffers. All
+        ranks make the same call before the first step. In a resumed job all get the state that one of them had.
         """
         self._kept_states.add(*holders)
 
@@ -138,14 +138,14 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._keys.compress(self._suited(params))
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Wait for the means, then update. Raises what the store says of a lost or late worker; nothing changed then.
+        """Wait for the means, then update. If a worker is lost or late, raise the store's error and update nothing.
 
         A `closure` computes the gradients itself, as torch.optim.LBFGS needs it.
         """
         return self._optimizer.step() if closure is None else self._optimizer.step(closure)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Forget all gradients. Makes up for a step that Ctrl-C ended here alone: the other workers make it."""
+        """Reset the gradients. If Ctrl-C interrupted a step that the other workers completed, complete it first."""
         if self._interrupted:
             self._interrupted = False
             if self._exchange.complete:
@@ -180,7 +180,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         raise refused("param_group", "a group added later", "all groups in the optimizer before it is distributed")
 
     def __getattr__(self, name: str) -> Any:
-        """Return what else optimizers have: `defaults`, and the tables of their hooks."""
+        """Delegate other attributes, such as `defaults` and the tables of hooks, to the wrapped optimizer."""
         if name.startswith("__") or "_optimizer" not in self.__dict__:
             raise AttributeError(f"{type(self).__name__!r} has no attribute {name!r}")
         return getattr(self._optimizer, name)
@@ -215,7 +215,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return (args[0],), {"closure": closed}
 
     def _suited(self, params: Compression | None) -> Compression | None:
-        """With a GradScaler infinity is no mistake: it has to reach all ranks, which then skip the step."""
+        """Adapt the compression to the optimizer. With a GradScaler, infinity must reach all ranks, so all skip."""
         params = suited_to(self._optimizer, params)
         return params if self._scaler is None else propagating(params)
 
@@ -223,8 +223,8 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 class _GroupUnderWay(UserDict[str, Any]):
     """A parameter group whose gradients are being replaced by means.
 
-    Whoever reads 'params' may go on to read gradients: a GradScaler does, which has to find the same infinities on all
-    ranks. Learning rates and other settings are read and written without waiting.
+    Reading 'params' waits for the means, since the reader may look at gradients next. A GradScaler does so, and must
+    find the same infinities on all ranks. Learning rates and other settings are read and written without waiting.
     """
 
     def __init__(self, group: dict[str, Any], exchange: GradientExchange) -> None:

@@ -54,14 +54,14 @@ class Parameters:
         return {name: self.gradient(name) for name in self.tensors}
 
     def versions(self) -> dict[str, tuple[int, int]]:
-        """What differs once a parameter was changed: the address of its memory, and PyTorch's count of its changes.
+        """Return each parameter's memory address and PyTorch's version counter, by which changes are detected.
 
         PyTorch does not count changes in place through `data`, nor what a store writes into host memory.
         """
         return {name: (tensor.data_ptr(), tensor._version) for name, tensor in self.tensors.items()}
 
     def check_fixed(self) -> None:
-        """Refuse a parameter that was frozen at first and is trained now: ranks would move apart, each with its own."""
+        """Refuse a parameter that was unfrozen later: its gradient is not exchanged, so the ranks would diverge."""
         for name, tensor in self.fixed.items():
             if tensor.requires_grad and tensor.is_leaf:
                 raise ConfigError(

@@ -36,7 +36,7 @@ _PLAIN = (bool, int, float, str, type(None))
 
 
 class KeptStates:
-    """What snapshots keep for one binding: objects with `state_dict` and `load_state_dict`, known by their order."""
+    """Puts one binding's `holders` into snapshots: objects with `state_dict`, identified by the order of `add`."""
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
         """With `replicated`, all ranks of a resumed job get the state of one of them; otherwise each gets its own."""
@@ -47,7 +47,7 @@ class KeptStates:
         self._replicated = replicated
         self._warned = False
         self._copies: dict[int, NDArray] = {}
-        """Packed states: the last ones if `replicated`, to use their memory again; else those of `round_ended`."""
+        """Serialised states by holder. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
         if replicated:  # no server holds the weights then
             self.add(Tensors(lambda: parameters.tensors))
 
@@ -61,7 +61,8 @@ class KeptStates:
             if not hasattr(holder, "state_dict"):
                 raise refused("keep", type(holder).__name__, "objects with state_dict and load_state_dict")
             if isinstance(holder, torch.optim.Optimizer):
-                holder = getattr(holder, "wrapped", holder)  # its wrapper would wait for the push that copies it
+                # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
+                holder = getattr(holder, "wrapped", holder)
             elif isinstance(holder, torch.nn.Module) and self._trained.intersection(holder.parameters()):
                 if not _buffers(holder):
                     continue
@@ -93,7 +94,7 @@ class KeptStates:
 
     def _warn_of_forgotten_scheduler(self) -> None:
         groups = [group for holder in self.holders for group in getattr(holder, "param_groups", ())]
-        scheduled = any("initial_lr" in group for group in groups)
+        scheduled = any("initial_lr" in group for group in groups)  # a scheduler adds this entry
         if scheduled and not self._warned and not any(hasattr(holder, "get_last_lr") for holder in self.holders):
             self._warned = True
             log.warning("a resumed job would begin the learning rate's schedule anew: give the scheduler to keep()")
@@ -127,7 +128,7 @@ def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "d
 
     Args:
         params: a module, its `state_dict()` or `named_parameters()`: tensors of any type that a store takes.
-        root_rank: 0; it is there for the sake of programs written for Horovod.
+        root_rank: must be 0; it exists for programs written for Horovod.
 
     Raises:
         ParameterError: another `root_rank`, or something in `params` that is no tensor.
@@ -139,7 +140,7 @@ def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "d
 def broadcast_optimizer_state(
     optimizer: torch.optim.Optimizer, root_rank: int = 0, kvstore: Store = "dist_sync"
 ) -> None:
-    """Give all ranks the state and settings of rank 0's optimizer, which alone read a checkpoint, for example.
+    """Give all ranks the state and settings of rank 0's optimizer, for example after only rank 0 read a checkpoint.
 
     Args:
         optimizer: a `DistributedOptimizer` or one of torch.optim. Every rank calls it; root_rank: as above.
@@ -161,7 +162,7 @@ def _broadcast_bytes(store: KVStore, data: NDArray | None) -> Any:
     broadcast_tensors(store, {"optimizer.size": size})
     state = torch.from_numpy(np.zeros(int(size), np.uint8) if data is None else data)
     broadcast_tensors(store, {"optimizer.state": state})
-    broadcast_tensors(store, {"optimizer.state": state[:0]})  # else the store would go on to hold it
+    broadcast_tensors(store, {"optimizer.state": state[:0]})  # an empty value frees the store's copy
     return state.numpy() if size else None
 
 
@@ -183,7 +184,7 @@ def save_states(optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> 
 
 
 def load_states(optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
-    """Take up what `save_states` wrote.
+    """Load what `save_states` wrote.
 
     Raises:
         CheckpointError: the file is missing, damaged, or of another optimizer or model; nothing changed.
@@ -198,7 +199,7 @@ def load_states(optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> 
 def _packed(holder: Any, memory: NDArray | None = None) -> NDArray:
     """Return the bytes of a file with `holder.state_dict()`.
 
-    A step waits for this. So tensors are copied once, and into `memory` if that fits: fresh pages take much longer.
+    Training waits for this, so tensors are copied only once. `memory`, an earlier result, is reused if large enough.
     """
     tensors: dict[str, NDArray] = {}
     state = holder.state_dict()
@@ -211,12 +212,13 @@ def _packed(holder: Any, memory: NDArray | None = None) -> NDArray:
     size = sum(map(len, pieces))
     buffer = None if memory is None else memory.base
     if buffer is None or buffer.size < size:
-        buffer = np.empty(size + 4096, np.uint8)  # the header grows with the digits of a learning rate
+        buffer = np.empty(size + 4096, np.uint8)  # spare room for reuse: the JSON header varies in length
     return np.concatenate(pieces, out=buffer[:size])
 
 
 def _unpack(holder: Any, data: bytes, source: str) -> None:
     try:
+        # A safetensors file begins with the length of its JSON header, in 8 bytes.
         metadata = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])["__metadata__"]
         if metadata["format"] != FORMAT:
             raise CheckpointError(f"{source} holds no state of a torch optimizer", path=source)
@@ -228,7 +230,7 @@ def _unpack(holder: Any, data: bytes, source: str) -> None:
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
     try:
         for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(holder), strict=True)):
-            if before != now:  # torch would take it up, and fail at the next step
+            if before != now:  # torch would load it, and fail only at the next step
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, it has {tuple(now)}")
         state = _join(plain, tensors)
         holder.load_state_dict(state if kind == "optimizer" else state["state"])
@@ -269,7 +271,7 @@ def _join(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
 
 
 def _scheduled_groups(holder: Any) -> Any:
-    """Return a scheduler's parameter groups. When it is made, it sets their rate and momentum back to step 0."""
+    """Return a scheduler's parameter groups. They are saved with it, since creating it resets rate and momentum."""
     return holder.optimizer.param_groups if isinstance(holder, torch.optim.lr_scheduler.LRScheduler) else []
 
 

@@ -1,7 +1,7 @@
 """Where PyTorch's tensors live in a store: each binding has keys and compression of its own, also in a shared store.
 
-Every rank makes its bindings in the same order, since the order gives them their keys: the first on a store uses the
-parameters' names, the next ones `1/name`, `2/name`, ...
+A binding is a Trainer, a DistributedOptimizer or the like. All ranks must create theirs in the same order, which gives
+them their keys: the first on a store uses the parameters' names, the next ones `1/name`, `2/name`, ...
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Sharing:
 
 _SHARED: WeakKeyDictionary[KVStore, _Sharing] = WeakKeyDictionary()
 _OPENED: dict[str, KVStore] = {}
-"""Distributed stores that bindings took by name; they are the process's membership in its job, so they stay."""
+"""Keeps alive the distributed stores that bindings opened by name, so that the process stays in its job."""
 
 
 class BindingKeys:
@@ -78,8 +78,8 @@ class BindingKeys:
     def failed(self) -> bool:
         """Whether an exchange with other workers has failed.
 
-        Some of them may have made that step and others not, so nobody may go on as if nothing had been: every later
-        exchange ends with the same error.
+        Some workers may have completed that step and others not, so their models may differ. Every later exchange
+        therefore fails with the same error.
         """
         return self._failure is not None and self.store.num_workers > 1
 
@@ -108,18 +108,18 @@ class BindingKeys:
         """Give all ranks rank 0's values, in place, and make the keys.
 
         Raises:
-            ConfigError: this worker came for a lost one, but the weights and the optimizer's state are on the workers.
+            ConfigError: this worker replaces a lost one, but the weights and the optimizer's state are on the workers.
         """
         if self.store.replaces and not self._sharing.updates:
             raise ConfigError(
                 f"rank {self.store.rank} takes the place of a lost worker, but here the weights and the optimizer's "
                 "state are on the workers, who do not hand them over: use LocalSteps, or start all workers again"
             )
-        self.store._extrapolate(*(self.prefix + name for name in tensors))
+        self.store._extrapolate(*(self.prefix + name for name in tensors))  # servers make up for lost workers' share
         broadcast_tensors(self.store, tensors, self.prefix)
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
-        """Let the store go on from these values; see `KVStore.set_value`."""
+        """Overwrite the store's values; see `KVStore.set_value`."""
         self.store.set_value([self.prefix + name for name in tensors], [tensor.detach() for tensor in tensors.values()])
 
     def exchange(self, gradients: Mapping[str, Tensor], out: Mapping[str, Tensor] | None = None) -> None:
@@ -162,7 +162,7 @@ class BindingKeys:
             handle.wait(0)
         except KVStoreError as error:
             self._failure = self._failure if skips_step(error) else error
-        except Exception as error:  # of writing the sums, to a device for example
+        except Exception as error:  # writing the sums failed, to a device for example
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
 
     def claim_optimizer(self) -> None:
@@ -221,7 +221,7 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
 def suited_to(optimizer: object, params: Compression | None) -> Compression | None:
     """Let {'type': 'auto'} take 4 bits where Adam or a relative runs on the gradients.
 
-    They divide by the size of gradients, to which the noise of compression adds.
+    These optimizers divide by the magnitude of the gradients, which the noise of compression inflates.
     """
     if params is not None and dict(params) == AUTO and isinstance(optimizer, ADAPTIVE):
         return {**params, "bits": 4}
@@ -239,7 +239,7 @@ def propagating(params: Compression | None) -> Compression | None:
 
 
 def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = "broadcast/") -> None:
-    """Give all ranks rank 0's values, in place, under keys that are used again."""
+    """Give all ranks rank 0's values, in place. Later calls with the same names reuse the keys."""
     if tensors:
         values = [tensor.detach() for tensor in tensors.values()]
         store.broadcast([prefix + name for name in tensors], values, out=values)

@@ -32,13 +32,13 @@ class Trainer:
             loss(net(images), labels).backward()
             trainer.step()
 
-    All ranks make it at the same place, start with rank 0's values, and call `step` equally often. Gradients are summed
-    over the workers, then divided by `batch_size`: the number of workers (the default) where each worker's loss is a
-    mean, the number of samples of all workers together where it sums over samples. A parameter without a gradient on
-    one rank counts as zero there.
+    All ranks create it at the same point, start with rank 0's values, and call `step` equally often. Gradients are
+    summed over the workers, then divided by the `batch_size` given to `step`. Its default, the number of workers, suits
+    a loss that is a mean. For a loss that is a sum, give the number of samples of all workers together. A parameter
+    without a gradient on one rank counts as zero there.
 
-    Weights that are loaded into the network later are those that training goes on from, as are other changes in place.
-    Every rank makes them; where the store's optimizer updates, rank 0's count.
+    If weights are later loaded into the network or changed in place, training continues from them. Every rank has to
+    make the same change; if the optimizer runs in the store, rank 0's weights are used.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class Trainer:
     ) -> None:
         """Args:
             params: a module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
-            optimizer: a class of torch.optim or one made of it, which then runs here; or the name of one of the store's
+            optimizer: a torch.optim class or instance, which runs on this worker; or the name of a store's optimizer
                 ('sgd', 'adam', ...), which runs where the values are: on the servers of a dist store.
             optimizer_params: the arguments of the class, or with a name those of `KVStore.set_optimizer`.
             kvstore: a store or the name of one. compression_params: as `KVStore.set_gradient_compression`.
@@ -73,15 +73,15 @@ class Trainer:
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
         store = open_store(kvstore, for_sums=self.optimizer is not None)
         self._keys = BindingKeys(store, suited_to(self._optimizer, compression_params))
-        self._divisor = float(store.num_workers)
-        self._begun = False
+        self._divisor = float(store.num_workers)  # what the store's optimizer divides sums by
+        self._begun = False  # whether the store's optimizer has state, after which `_divisor` stays fixed
         if isinstance(self._optimizer, str):
             self._keys.claim_optimizer()
             self._install(self._divisor)
         self._keys.broadcast(self._parameters.tensors)
         self._versions = self._parameters.versions()
         """The versions of the weights as the store's optimizer left them, by which the user's changes are noticed."""
-        self._updates = store.joined_at
+        self._updates = store.joined_at  # how many updates the store's optimizer has made, for its schedule
         broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
         if self.optimizer is not None:
@@ -121,7 +121,7 @@ class Trainer:
             self._install(divisor)
         self._begun = True
         gradients = self._parameters.gradients()
-        if divisor != self._divisor:  # the store's optimizer goes on to divide by the first one
+        if divisor != self._divisor:  # compensate, since the store's optimizer keeps dividing by `_divisor`
             gradients = {name: gradient * (self._divisor / divisor) for name, gradient in gradients.items()}
         self._take_up_changes()
         try:
@@ -158,7 +158,7 @@ class Trainer:
     def learning_rate(self) -> float:
         """The rate of the first parameter group, or the rate of the last update of the store's optimizer.
 
-        Servers of an asynchronous store count all workers' updates; here they count as equally fast.
+        On an asynchronous store this is an estimate, which assumes that all workers push equally often.
         """
         if isinstance(self._optimizer, str):
             spec = make_spec(self._optimizer, **self._optimizer_params)
@@ -174,7 +174,7 @@ class Trainer:
         """
         if isinstance(self._optimizer, str):
             changed = self._optimizer_params | {"learning_rate": learning_rate}
-            make_spec(self._optimizer, **changed)
+            make_spec(self._optimizer, **changed)  # raises if the rate is invalid
             self.kvstore.set_learning_rate(learning_rate)
             self._optimizer_params = changed
             return
@@ -190,7 +190,7 @@ class Trainer:
             save_states(self._optimizer, path)
 
     def load_states(self, path: str | PathLike[str]) -> None:
-        """Take up what `save_states` wrote, on every rank.
+        """Load what `save_states` wrote, on every rank.
 
         Raises:
             CheckpointError: the file is damaged or of another optimizer or model; nothing changed.
@@ -236,7 +236,7 @@ class Trainer:
         return (self.kvstore.num_workers if self.kvstore.average else 1) / divisor
 
     def _take_up_changes(self) -> None:
-        """Let the store go on from weights that were changed here since its last update, by `load_state_dict` say."""
+        """Send the store the weights that the user changed since its last update, as by `load_state_dict`."""
         now = self._parameters.versions()
         changed = {name: self._parameters.tensors[name] for name in now if now[name] != self._versions[name]}
         if changed and self.kvstore.rank == 0:

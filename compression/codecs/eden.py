@@ -2,16 +2,16 @@
 
 EDEN (Vargaftik et al. 2022, arXiv:2108.08842): y = H D x (D random signs, H a Hadamard matrix), z = y / |x| is rounded
 to the centroids c that are best for N(0, 1) (Lloyd, Max), and the decoder returns s D H c with s = |x|^2 / <y, c>,
-which makes the estimate unbiased over random rotations; over those by Hadamard matrices nearly so: vectors that a few
-elements dominate keep a bias of some percent. DRIVE (Vargaftik et al. 2021, arXiv:2105.08339) is its form for one bit,
-where c is the sign. With `scaled` s = <y, c> / (d |c|^2): the projection on D H c, whose error never exceeds the input.
+which is unbiased over uniformly random rotations. With Hadamard rotations, vectors that a few elements dominate keep a
+bias of some percent. DRIVE (Vargaftik et al. 2021, arXiv:2105.08339) is the one-bit form, where c is the sign. With
+`scaled`, s = <y, c> / (d |c|^2) for d elements: the projection on D H c, whose error never exceeds the input.
 
 Blocks: `block` elements each; the last one is padded with zeros to a power of two, at least 64. Bytes: a float32 scale
 for each block, then `bits` for each padded element; `kernels.reference.eden` says in which order. The signs of all
 blocks are drawn from the Philox stream (`philox`, purpose rotation) whose key is in the payload; each worker and round
 has its own, so errors average out over workers.
 
-Decoding gives the same bits everywhere: those who add a payload to equal values have equal values afterwards.
+Decoding gives the same bits everywhere, so equal copies stay equal when each adds the same payload.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Eden(Codec):
         if block & (block - 1):
             raise payload_error(ctx, f"the payload is broken: it claims blocks of {block}")
         scales, codes = _split(payload_bytes(payload, _size(ctx.n, block, bits), ctx), ctx.n, block)
-        if not ((scales >= 0) & (scales <= largest_scale(bits, block))).all():  # of NaN neither is true
+        if not ((scales >= 0) & (scales <= largest_scale(bits, block))).all():  # NaN fails both comparisons
             raise payload_error(ctx, "the payload is broken: it claims a scale that is negative, too large, or none")
         return scales, codes, stream, ctx.chunk, block, bits
 

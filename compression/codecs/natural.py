@@ -46,6 +46,7 @@ class Natural(Codec):
         bits = x.view(np.uint32)
         exponents, fractions = bits >> np.uint32(23) & np.uint32(255), bits & np.uint32(0x7FFFFF)
         numbers = moved_to(x, dither16(dither_key(ctx), ctx.chunk, ctx.n))
+        # Round up with probability fraction / 2^23; the shift widens the 16 random bits to the fraction's 23.
         up = numbers.astype(np.uint32) << np.uint32(7) < fractions
         exponents += up & (exponents > 0) & (exponents < 254)
         data = np.concatenate([exponents.astype(np.uint8), np.packbits(bits >> np.uint32(31))])

@@ -1,4 +1,4 @@
-"""The raw codec: little-endian bytes of the key's own dtype. Allowed per key, refused at top level."""
+"""The codec that sends raw: little-endian bytes of the key's dtype. Users may choose it only in `per_key`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class NoneCodec(Codec):
         return Payload(x.astype(wire, copy=False).view(np.uint8)), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """The `ctx.n` values, sharing the payload's memory. Raw values are the sender's, whatever they are."""
+        """Return the `ctx.n` values, sharing the payload's memory. NaN and infinity are allowed."""
         return payload_bytes(payload, self.max_bytes(ctx.n, ctx.dtype), ctx).view(ctx.dtype.newbyteorder("<"))
 
     def add(self, opened: Opened, out: Array) -> None:

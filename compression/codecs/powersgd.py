@@ -25,7 +25,7 @@ from kvstore.compression.kernels.philox import Purpose, stream_key, words
 from kvstore.compression.payloads import payload_bytes, payload_error, payload_integer, payload_number
 from kvstore.parameters import FLOAT32_MAX
 
-_PIECE = 32768  # elements
+_PIECE = 32768  # elements that `add` decodes at once
 _SLACK = 1.01  # columns of P are of length 1 up to rounding
 
 
@@ -44,7 +44,7 @@ class PowerSgd(Codec):
     feedback = True
 
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
-        """4 r (a + b), which is more than raw for what is no matrix."""
+        """Return the bytes of P and Q. For a vector that is more than its raw size, so it travels raw."""
         rows, columns = matrix_of(shape)
         return 4 * min(self.params.rank, rows, columns) * (rows + columns)
 
@@ -65,10 +65,10 @@ class PowerSgd(Codec):
         q = (matrix.T @ p).reshape(-1)
         data = np.concatenate([p.reshape(-1), q]).astype("<f4", copy=False).view(np.uint8)
         meta = {"rows": rows, "columns": columns, "rank": rank, "scale": float(scale)}
-        return Payload(data, meta), {"q": q} if scale else state  # zeros would end the iteration
+        return Payload(data, meta), {"q": q} if scale else state  # a Q of zeros could not start the next iteration
 
     def open(self, payload: Payload, ctx: Context) -> Opened:
-        """Scale, P and Q, which cannot overflow; P is None where the values themselves were sent."""
+        """Return the scale, P and Q. Rank 0 means raw values: then P is None, and they take the place of Q."""
         rows, columns, rank = (payload_integer(payload, name, 0, 2**53, ctx) for name in ("rows", "columns", "rank"))
         scale = payload_number(payload, "scale", ctx)
         if rows * columns != ctx.n or rank > min(rows, columns) or not 0 <= scale <= FLOAT32_MAX:
@@ -80,7 +80,7 @@ class PowerSgd(Codec):
         if not rank:
             return 1.0, None, values
         p, q = values[: rank * rows].reshape(rows, rank), values[rank * rows :].reshape(columns, rank)
-        if np.abs(p).max() > _SLACK or np.abs(q).max() > _SLACK * rows:
+        if np.abs(p).max() > _SLACK or np.abs(q).max() > _SLACK * rows:  # no element of M / scale exceeds 1
             raise payload_error(ctx, "the payload holds factors that no matrix has")
         return scale, p, q
 

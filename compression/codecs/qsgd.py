@@ -4,9 +4,9 @@ Alistarh, Grubic, Li, Tomioka, Vojnovic: "QSGD: Communication-Efficient SGD via 
 NIPS 2017, section 3 (operator, buckets, max norm: section 5) and appendix A (Elias codes). The operator is in
 `reference/qsgd`, the codes in `codings`.
 
-With the l2 norm E|Q - v|^2 <= min(d / s^2, sqrt(d) / s) |v|^2 per bucket of d; with the max norm at most d / (4 s^2)
-|v|^2, and (sqrt(d) - 1) / 2 |v|^2 if s is 1. That can exceed 1, so error feedback diverges, unless the decoded values
-are divided by one plus that bound (`scaled`).
+For a bucket v of d elements that decodes to Q, the relative variance E|Q - v|^2 / |v|^2 is at most
+min(d / s^2, sqrt(d) / s) with the l2 norm. With the max norm the bound is d / (4 s^2), or (sqrt(d) - 1) / 2 if s is 1.
+It can exceed 1, so error feedback diverges unless the decoded values are divided by one plus the bound (`scaled`).
 
 Bytes: the buckets' norms as little-endian float32, then the codes of the buckets whose norm is not 0, bit after bit
 (see `codings`). The payload's meta names levels, bucket size, coding and the exact number of bits.
@@ -79,7 +79,7 @@ class QsgdParams(Params, frozen=True, tag="qsgd"):
 
 
 class Levels(NamedTuple):
-    """What a payload holds: the buckets' norms, and levels up to s in buckets of d where the norm is not 0."""
+    """An opened payload: a norm for each bucket of `d` elements, and levels from -s to s where it is not 0."""
 
     norms: Array
     levels: Array
@@ -110,7 +110,7 @@ class LevelCodec(Codec):
             raise payload_error(ctx, "a norm is negative, infinite or NaN")
         d = min(d, max(ctx.n, 1))
         coded = np.flatnonzero(norms)
-        m = coded.size * d
+        m = coded.size * d  # the number of levels
         if coded.size and coded[-1] == count - 1:
             m -= count * d - ctx.n  # the last bucket is shorter
         if coding == Coding.FIXED and bits != m * fixed_bits(s):
@@ -132,7 +132,7 @@ class LevelCodec(Codec):
 
 
 def _all_are_levels(s: int, d: int) -> bool:
-    """Whether every pattern of bits of the fixed coding is a level, in whole bytes for each bucket."""
+    """Whether the fixed coding can be decoded unchecked: any bit pattern is a level, and buckets are whole bytes."""
     width = fixed_bits(s)
     return s == (1 << (width - 1)) - 1 and (width == 8 or (width == 4 and d % 2 == 0))
 
@@ -274,7 +274,7 @@ class Topsum(LevelCodec):
     one_worker = True
 
     def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
-        """ceil(sqrt n) signs and gaps; gaps that sum to n are longest in code where they are equal."""
+        """Allow for the norm, the header, and ceil(sqrt n) signs and gaps. Gaps take the most bits if all are equal."""
         most = most_held(n)
         return 14 + most * (len(codings.omega(2 * -(-n // max(most, 1)) + 1)) + 3) // 8 + n // 10_000
 
@@ -302,6 +302,6 @@ def select(v: NDArray[np.float32]) -> tuple[NDArray[np.int64], float]:
     least = np.partition(size, v.size - most)[v.size - most]
     candidates = np.flatnonzero(size >= least)
     order = candidates[np.argsort(-size[candidates], kind="stable")][:most]
-    # sums in another order than the norm's: without the slack one element too many might be taken
+    # The norm was summed in another order, so without the slack rounding might take one element too many.
     count = int(np.searchsorted(np.cumsum(size[order]), norm * (1 - 1e-15))) + 1
     return np.sort(order[:count]), min(norm, FLOAT32_MAX)

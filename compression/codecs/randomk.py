@@ -4,9 +4,9 @@ Stich et al. (arXiv:1809.07599), definition 2.1 (rand-k). One element is drawn f
 (`strata`): without replacement, and every element with the same chance. The draw depends on the
 seed, the key, the chunk and the round only; seed and round travel in the meta, so a receiver needs no settings.
 
-Biased (default): values as they are, a contraction with delta = k / n, with error feedback. Unbiased: values times
-n / k; its variance is n / k - 1 times the input, so error feedback would diverge and is refused, unless `scaled`
-divides by 1 + that, which is the biased form again.
+By default values are sent unchanged, with error feedback: a biased contraction with delta = k / n. `unbiased`
+multiplies them by n / k. The relative variance is then n / k - 1, so error feedback would diverge and is refused.
+`scaled` divides by one plus that variance, which gives the default form again.
 
 Linear: payloads of one round, seed and key add value by value without being decoded, in rank order.
 
@@ -73,10 +73,9 @@ class RandomK(FusedSparse):
         return Sent(values, _drawn(seed, round, values.size, ctx)[0])
 
     def add_all(self, opened: Sequence[Opened], out: Array) -> None:
-        """Add up the values for the same places, then put the sums there.
+        """Sum the payloads' values first, then add the sums to `out` at their common indices.
 
-        Payloads are added one by one where their places differ, where the sum leaves float32, and to arrays that are
-        wider and keep more of each.
+        Payloads are added one by one if their indices differ, if a sum overflows, or if `out` is not float32.
         """
         if all(np.array_equal(sent.indices, opened[0].indices) for sent in opened) and out.dtype == np.float32:
             with np.errstate(over="ignore"):
@@ -93,7 +92,7 @@ def _drawn(seed: int, round: int, count: int, ctx: Context) -> tuple[NDArray[np.
 
 @lru_cache(maxsize=8)  # servers ask for the same ones for each worker
 def strata(n: int, k: int, key: int, chunk: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """An element of each of k runs of n elements, by the words of a Philox stream, and the length of each run."""
+    """Split n elements into k runs; return a random index in each, and their lengths. `key` and `chunk` seed it."""
     edges = np.arange(k + 1) * n // max(k, 1)
     lengths = np.diff(edges)
     return edges[:-1] + (words(key, chunk, k).astype(np.int64) * lengths >> 32), lengths

@@ -1,6 +1,6 @@
-"""Each element rounded by itself to a smaller number: `fp16`, `bf16`, `fp8` and `int8`.
+"""Codecs that round each element to a narrower number format: `fp16`, `bf16`, `fp8` and `int8`.
 
-To nearest, ties to even; denormals are kept, and what is too large becomes the largest value, never infinity.
+They round to nearest, ties to even. Denormals are kept, and what is too large becomes the largest finite value.
 
 - `fp16` (IEEE binary16), `bf16` (the upper half of float32). Bytes: n codes of two bytes, little endian.
 - `fp8` (Micikevicius et al., arXiv:2209.05433, section 3): formats e4m3 (4 bits of precision) and e5m2 (3, wider
@@ -41,7 +41,7 @@ from kvstore.compression.payloads import (
 )
 
 FORMATS = {"e4m3": E4M3, "e5m2": E5M2}
-TOP = 127
+TOP = 127  # the largest code of int8
 
 
 class Fp16Params(Params, frozen=True, tag="fp16"):
@@ -79,7 +79,7 @@ class Fp16(FloatCodec, Scaled):
     def open(self, payload: Payload, ctx: Context) -> Opened:
         codes = payload_bytes(payload, 2 * ctx.n, ctx).view(self.kind.dtype)
         check_codes(codes, self.kind, ctx)
-        return codes, np.ones(min(ctx.n, 1), np.float32), max(ctx.n, 1), self.kind
+        return codes, np.ones(min(ctx.n, 1), np.float32), max(ctx.n, 1), self.kind  # one block of scale 1
 
     def share_sent(self, payload: Payload, ctx: Context) -> float:
         codes = np.frombuffer(payload.data, self.kind.dtype)[:: max(1, ctx.n // 4096)]
@@ -172,7 +172,7 @@ class Int8(BlockCodec):
         if self.unbiased:
             norms, levels = kernels_for("qsgd", x).quantise(x, block, TOP, False, dither_key(ctx), ctx.chunk)
             rounded = np.zeros(ctx.n, np.int8)
-            rounded[np.repeat(norms > 0, block)[: ctx.n]] = levels  # those of the other blocks are left out
+            rounded[np.repeat(norms > 0, block)[: ctx.n]] = levels  # blocks of norm 0 have no levels
             codes[:] = moved_to(x, rounded)
         else:
             dense.encode_ints(x, scales, block, codes)

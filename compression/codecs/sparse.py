@@ -6,11 +6,11 @@ zeros takes no bytes and decodes to exact zeros. Values may travel in half preci
 - `topk` (Aji and Heafield, "Sparse communication for distributed gradient descent", EMNLP 2017; Stich et al.,
   arXiv:1809.07599, definition 2.1): the rest, and what half precision loses, waits in the residual of error feedback.
   The error is at most 1 - k / n of the squared norm.
-- `dgc` (Lin et al. 2018, arXiv:1712.01887) sends the largest of what has gathered. The paper's four parts:
-  momentum correction (section 3.2, u = m u + g, v = v + u) is done by the encoder for every codec with `momentum`; v
-  is the residual of error feedback, so it is kept over changes of setting; momentum factor masking (u = 0 where
-  something was sent) and local clipping are asked for here (`masks_momentum`); warm-up (section 3.3) is the share of
-  elements by round. The optimizer on the servers must have no momentum of its own.
+- `dgc` (Lin et al. 2018, arXiv:1712.01887) sends the largest elements of the accumulated gradient. The encoder does
+  three of the paper's four parts: momentum correction (section 3.2: u = m u + g, v = v + u, where v is the residual),
+  momentum factor masking (u = 0 where something was sent) and local clipping. The codec asks for them by `momentum`,
+  `masks_momentum` and `largest_norm`. The fourth, warm-up (section 3.3), is `ratio_at`. The optimizer on the servers
+  must have no momentum of its own.
 - `ef21` (Richtarik et al. 2021, arXiv:2106.05203) sends the largest changes of the gradient. Worker i keeps g_i, what
   the servers know of its gradient, and sends c = top(gradient - g_i); then g_i = g_i + c. The servers keep the sum of
   all g_i, add the increments of a round to it, and take the sum as the round's gradient. So it is another kind of error
@@ -18,7 +18,7 @@ zeros takes no bytes and decodes to exact zeros. Values may travel in half preci
   and a change to this codec, both are saved.
 
 Bytes: the values, little endian, then the gaps between their indices (see `pack_gaps`; about 1.1 bytes each at 1 %).
-Meta: count, value (the dtype). A decoder believes no index: each is checked.
+Meta: count, value (the dtype). The decoder checks every index.
 """
 
 from __future__ import annotations
@@ -163,6 +163,7 @@ def max_gap_bytes(count: int, n: int) -> int:
 
 
 def _gap_dtype(count: int, n: int) -> np.dtype[Any]:
+    """One byte per gap, unless the mean gap is so long that its escape codes would make two bytes cheaper."""
     return np.dtype(np.uint8 if n < 300 * count else "<u2")
 
 
@@ -220,7 +221,7 @@ class Dgc(SparseCodec, Scaled):
     params: DgcParams
     masks_momentum = True
     feedback = True
-    usual_shares = 0.01, 1.0
+    usual_shares = 0.01, 1.0  # here the share of the gradient's norm that clipping leaves
 
     def __init__(self, params: Params | None = None) -> None:
         super().__init__(params)
@@ -257,7 +258,7 @@ class Ef21(SparseCodec):
     accumulates = True
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """The increment; `state` holds `sent`, float32 of n elements."""
+        """Encode the largest elements of x - sent, where `state["sent"]` is the sum of all increments so far."""
         sent = np.zeros_like(x) if state is None else state["sent"]
         with np.errstate(over="ignore"):
             change = (x - sent).clip(-LARGEST, LARGEST)

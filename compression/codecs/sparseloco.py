@@ -1,8 +1,8 @@
 """SparseLoCo (Sarfi et al. 2025, arXiv:2508.15706), for local steps: the largest elements, in two bits each.
 
 With e the residual and d what a worker has learnt: e = decay * e + d; send q = Q(top(e)); e = e - q. The residual takes
-the place of the momentum on the servers, which have to do without. `top` chooses within blocks of 4096 elements. Q
-keeps the sign and whether the magnitude is above the mean of all that are sent; both groups get their own mean.
+the place of momentum, so the servers' optimizer must have none. `top` chooses within blocks of 4096 elements. Q keeps
+the sign and whether the magnitude is above the mean of all that are sent; each of the two groups decodes to its mean.
 
 Bytes: the two magnitudes as float32; two bits for each element, highest first: negative, large; then the indices as in
 `sparse`. Meta: count.

@@ -1,8 +1,8 @@
 """2-bit compression: each element sends +t, -t or nothing; what is left unsent stays in the residual.
 
 With a number as the threshold, rule and bytes are those of MXNet 1.9.1 (apache/mxnet pull request 8662), bit for bit:
-an element is sent from t on. With `auto`, `threshold_for` chooses t for each chunk at each push, and an
-element is sent from t / 2 on, as the nearest of -t, 0 and t, which leaves less unsent.
+an element is sent once its magnitude reaches t. With `auto`, `threshold_for` chooses t for each chunk at each push,
+and each element is rounded to the nearest of -t, 0 and t, which leaves less unsent.
 
 The rule is `quantise2` in `compression/kernels/reference/twobit.py`, which also describes the bytes. The threshold
 travels with each payload. Payloads of the same threshold are counted as integers and multiplied once, so sums do not
@@ -48,7 +48,7 @@ from kvstore.parameters import FLOAT32_MAX
 _SMALLEST = float(np.finfo(np.float32).tiny)
 
 LARGEST, LARGEST_HALF = 2.0**127, 2.0**15
-"""Powers of two that float32 and float16 still have."""
+"""The largest powers of two in float32 and in float16, which limit an automatic threshold."""
 
 SAMPLE = 2048
 """The threshold is chosen from this many elements of a chunk. Each push takes others, so none is missed for long."""
@@ -95,7 +95,7 @@ class TwoBit(FusedFeedback, Scaled):
         kernels = kernels_for("twobit", x)
         out = empty_bytes(packed_size(ctx.n), x)
         if self.params.threshold == "auto":
-            suitable = threshold_for(x, residual, ctx.earlier + ctx.round) or 1.0
+            suitable = threshold_for(x, residual, ctx.earlier + ctx.round) or 1.0  # any will do for zeros
             threshold = min(suitable, LARGEST_HALF if ctx.dtype == np.float16 else LARGEST)
             least = threshold / 2
         else:
@@ -134,7 +134,7 @@ class TwoBit(FusedFeedback, Scaled):
 
 
 def _sum(opened: Sequence[Quanta], add: bool, out: Array) -> None:
-    """Count the codes of the same threshold as integers, and multiply once: from the smallest threshold on."""
+    """For each threshold, in ascending order, sum its payloads' codes as integers and multiply once."""
     threshold_of = attrgetter("threshold")
     for threshold, group in groupby(sorted(opened, key=threshold_of), threshold_of):
         codes = [moved_to(out, quanta.codes) for quanta in group]
@@ -150,7 +150,7 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
     however many zeros lie between them. (A multiple of the root mean square does not: the few rows of an embedding that
     a batch touches would leave in dozens of small pieces.) Powers of two make sums over workers exact.
 
-    `round`: the number of the push.
+    `round` is the number of the push; it decides which elements are sampled.
     """
     kernels = kernels_for("twobit", x)
     many = x.size > 2 * SAMPLE
@@ -160,7 +160,7 @@ def threshold_for(x: Array, residual: Array | None = None, round: int = 0) -> fl
         if threshold:
             return threshold
     values = x if residual is None else x + residual
-    if many:  # mostly zeros, perhaps all
+    if many:  # the sample held nothing to send, so sample the non-zero elements instead
         values = values[values != 0]
         values = values[:: max(1, values.size // SAMPLE)]
     return float(kernels.best_threshold(values))

@@ -1,1 +1,1 @@
-"""The hot loops of the codecs, as twins with the same file names: `reference`, `cpu`, `cuda`."""
+"""The hot loops of the codecs, in three implementations ("twins") with equal results: `reference`, `cpu`, `cuda`."""

@@ -1,7 +1,7 @@
 """Chooses the kernels for an array, by where it lies: `reference` (NumPy) and `cpu` (numba) on the host, `cuda` (CuPy).
 
-`KVSTORE_KERNELS` = auto (numba where it installs, else NumPy), numba, or numpy. The functions of a file are described
-in `reference`, and so is the file itself where the other folders have none of this name.
+`KVSTORE_KERNELS` = auto (numba if it can be imported, else NumPy), numba, or numpy. A family of kernels is a file of
+the same name in each folder; its functions are documented in `reference`.
 """
 
 from __future__ import annotations

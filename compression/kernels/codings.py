@@ -1,7 +1,7 @@
 """How signed levels become bits: at a fixed width, in Elias' omega code, in unary, or in Huffman's code over pairs.
 
 Alistarh et al., "QSGD", NIPS 2017, appendix A: Elias' recursive (omega) code, dense and sparse. Bits are written most
-significant first; the last byte is padded with zeros. Per coding a stream of m levels z with |z| <= s holds:
+significant first; the last byte is padded with zeros. A level is an integer z with |z| <= s, and m is their number:
 
 - fixed: the sign (1 is negative), then |z| in bit_length(s) bits
 - elias_dense: the sign, then omega(|z| + 1)
@@ -12,7 +12,7 @@ significant first; the last byte is padded with zeros. Per coding a stream of m 
 - unary: |z| ones, a zero, then the sign where z is not 0; s at most 30
 - huffman: see `huffman`
 
-What is here serves both twins, `reference/codings` and `cpu/codings`, which have the loops over levels and codewords.
+The loops over levels and codewords are in `reference/codings` and `cpu/codings`; this file has what both share.
 Codewords are read one after another, so there is no CUDA twin: levels of a device are coded on the host.
 """
 
@@ -35,12 +35,12 @@ Levels = NDArray[np.int16]
 Counts = NDArray[np.int64]
 Bytes = NDArray[np.uint8]
 Words = NDArray[np.uint64]
-"""A prefix code: by symbol its codeword << 8 | the codeword's bits; 0 where a symbol has none."""
+"""A prefix code, indexed by symbol. Each entry is codeword << 8 | its length in bits, or 0 if there is no codeword."""
 
 MOST_LEVELS = 32767
 MOST_UNARY = 30  # a codeword fits 32 bits
 _LONGEST_GAP = 32767
-_HEADER = 64  # bits
+_HEADER = 64  # the bits in front of an elias_sparse stream
 
 
 class Coding(StrEnum):
@@ -72,7 +72,7 @@ def omega(k: int) -> str:
 
 
 def codeword(coding: Code, z: int, s: int) -> str:
-    """What a coding writes for one level; the sparse one for one that is not 0, or for a gap."""
+    """Return the codeword of level z as zeros and ones, or '' if it has none. For the code "gap", z is a gap."""
     size, sign = abs(z), "1" if z < 0 else "0"
     match coding:
         case "gap":
@@ -107,7 +107,7 @@ def most_bits(coding: Coding, m: int, s: int) -> int:
     if coding == Coding.HUFFMAN:
         return 8 * huffman.most_bytes(m) + m * fixed_bits(s)
     most = m * int(lengths_of(coding, s).max())
-    return _HEADER + 7 + m + most if coding == Coding.ELIAS_SPARSE else most  # gaps of 0 cost most
+    return _HEADER + 7 + m + most if coding == Coding.ELIAS_SPARSE else most  # 7: padding; m: the gaps, at worst
 
 
 def fixed_bits(s: int) -> int:
@@ -170,9 +170,8 @@ def _write_aligned(levels: Levels, width: int) -> Bytes:
 
 def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> tuple[Bytes, int]:
     gaps, sent = kernels.sparse(symbols, s, _LONGEST_GAP)
-    words = words_of("gap", _LONGEST_GAP)[
-        : _LONGEST_GAP + int(gaps.max(initial=0)) + 1
-    ]  # short ones are written faster
+    # Cut the table off after the largest gap that occurs: `write` is faster if all its codewords are short.
+    words = words_of("gap", _LONGEST_GAP)[: _LONGEST_GAP + int(gaps.max(initial=0)) + 1]
     head, gap_bits = kernels.write(gaps + np.uint16(_LONGEST_GAP), words)
     tail, bits = kernels.write(sent, words_of(Coding.ELIAS_SPARSE, s))
     data = np.concatenate([np.array([gaps.size, gap_bits], "<u4").view(np.uint8), head, tail])
@@ -182,7 +181,7 @@ def _write_sparse(kernels: ModuleType, symbols: NDArray[np.uint16], s: int) -> t
 def _read_sparse(kernels: ModuleType, data: Bytes, bits: int, s: int, levels: Levels) -> None:
     count, gap_bits = data[:8].view("<u4").tolist() if bits >= _HEADER else (0, 0)
     start = _HEADER // 8 + -(-gap_bits // 8)
-    if not count <= gap_bits or 8 * start > bits:
+    if not count <= gap_bits or 8 * start > bits:  # each gap takes at least one bit
         raise BrokenCodeError(f"{bits} bits do not begin with {count} gaps in {gap_bits} bits")
     gaps = np.zeros(count, np.int16)
     kernels.read("gap", data[8:start], gap_bits, _LONGEST_GAP, gaps)

@@ -5,10 +5,10 @@ Zeros fill the levels up to a multiple of 32. The stream holds:
 
 1. 128 bytes: the length of each byte's codeword, 0 to 12, in a nibble
 2. how many bytes each quarter of the pairs takes, as four numbers of 32 bits, little endian
-3. the codewords of the quarters, which a decoder reads all at once
+3. the codewords of each quarter, in whole bytes, so that a decoder can read the four side by side
 4. the levels of nibble 15, in order, in the fixed coding
 
-Codewords are given out in the order of (length, byte), the first being zeros. The code is complete.
+Codewords are assigned in the order of (length, byte), from all zeros up. The code is complete: any bits decode.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ MOST_SIZE = 7
 HEADER = 128 + 16
 """Bytes of parts 1 and 2."""
 _SHIFTS = np.tile(np.array([4, 0], np.uint8), 128)
-_SHARES = np.array([0, *(1 << MOST_LENGTH - length for length in range(1, MOST_LENGTH + 1))])  # of all codes, by length
+# By length, how many 12-bit patterns begin with one codeword. In a complete code they add up to 2^12.
+_SHARES = np.array([0, *(1 << MOST_LENGTH - length for length in range(1, MOST_LENGTH + 1))])
 _ZEROS = 0x77  # the byte of two levels that are 0
 _SIZES = np.abs(np.arange(16) - MOST_SIZE)
-_LARGEST = np.maximum(_SIZES[:, None], _SIZES).reshape(-1)  # the larger level of each byte, at least
+_LARGEST = np.maximum(_SIZES[:, None], _SIZES).reshape(-1)  # each byte's larger magnitude; nibble 15 counts as 8
 
 
 class BrokenCodeError(ValueError):
@@ -38,19 +39,19 @@ class BrokenCodeError(ValueError):
 def code_lengths(counts: NDArray[np.int64]) -> NDArray[np.int64]:
     """Length of the codeword of each byte from how often it occurs; 0 where it does not.
 
-    Two bytes have one in any case, so that every code is complete. Of equal counts the lower byte is joined first, and
-    bytes before joined ones. Where a length would exceed 12, all counts are halved, rounded up, and the tree is built
-    anew. numba compiles this, too.
+    Two fixed bytes always get a codeword, since a complete code needs at least two. On ties, lower bytes are merged
+    first, and leaves before inner nodes. If a length would exceed 12, all counts are halved, rounded up, and the tree
+    is rebuilt. numba compiles this, too.
     """
     counts = counts.copy()
     counts[_ZEROS : _ZEROS + 2] += 1
     while True:
-        order = np.sort(counts << 8 | np.arange(256)) & 255
+        order = np.sort(counts << 8 | np.arange(256)) & 255  # the bytes, sorted by count and then by value
         order = order[counts[order] > 0]
         used = len(order)
         weight, parent = np.zeros(2 * used - 1, np.int64), np.zeros(2 * used - 1, np.int64)
         weight[:used] = counts[order]
-        leaf, node = 0, used  # the next of the bytes and of the joined nodes: both are in the order of their weight
+        leaf, node = 0, used  # the fronts of two queues sorted by weight: leaves, and inner nodes
         for joined in range(used, 2 * used - 1):
             for _ in range(2):
                 if leaf < used and (node == joined or weight[leaf] <= weight[node]):
@@ -72,7 +73,7 @@ def code_lengths(counts: NDArray[np.int64]) -> NDArray[np.int64]:
 
 
 def canonical(lengths: NDArray[np.int64]) -> tuple[NDArray[np.uint64], NDArray[np.uint32]]:
-    """The code of these lengths: by byte the codeword << 8 | length, and by the next 12 bits the byte << 8 | length.
+    """Return the tables to encode (byte -> codeword << 8 | length) and decode (next 12 bits -> byte << 8 | length).
 
     numba compiles this, too.
     """
@@ -104,7 +105,7 @@ class Pairs(NamedTuple):
 
 def most_bytes(m: int) -> int:
     """Return the most bytes that parts 1 to 3 of the stream take for m levels."""
-    return HEADER + 4 + MOST_LENGTH * 2 * -(-m // 32) if m else 0
+    return HEADER + 4 + MOST_LENGTH * 2 * -(-m // 32) if m else 0  # 32 levels: 16 codewords; 4: the quarters' padding
 
 
 def pairs_of(kernels: ModuleType, levels: NDArray[np.int16]) -> Pairs:

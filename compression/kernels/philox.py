@@ -3,9 +3,9 @@
 Salmon, Moraes, Dror, Shaw: "Parallel random numbers: as easy as 1, 2, 3", SC 2011. A number is a pure function of a
 64-bit key and a 128-bit counter, so threads, devices and twins of a kernel draw the same ones without agreeing.
 
-The key is splitmix64 folded over (seed, purpose, rank, hash of the key's name, round); the counter is (block, chunk,
+This stream key is a hash of (seed, purpose, rank, the name of the store's key, round); the counter is (block, chunk,
 0, 0). Block b gives 8 numbers of 16 bits, the low then the high half of each of its 4 words, for the elements
-8 b .. 8 b + 7 of the chunk. Dither rounds up where the number is below frac * 65536.
+8 b .. 8 b + 7 of the chunk. Stochastic rounding (dither) rounds up where the number is below fraction * 65536.
 
 This file is the plain NumPy reference; `cpu/philox` and `cuda/common.cu` draw the same bits.
 """
@@ -64,7 +64,7 @@ def stream_key(seed: int, purpose: Purpose, rank: int, key: str | int, round: in
 
 
 def dither_key(ctx: Context) -> int:
-    """The key of one worker's rounding in one push of one key, counted over `load` too."""
+    """Return the stream key for one worker's stochastic rounding in one push."""
     return stream_key(ctx.seed, Purpose.DITHER, ctx.rank, ctx.key, ctx.earlier + ctx.round)
 
 

@@ -28,8 +28,8 @@ class PairExchange:
         offer, sent: what this worker sends. The peer selects the same elements, since they follow from the schema and
             the round.
         repeats: when to send the offer again.
-        timed_since: when it was sent, if the peer's values were here before. The peer answers at once then, so the
-            time until its answer tells the speed.
+        timed_since: when the offer was sent, if the peer's values had already arrived. Such a peer answers at once,
+            so the time until its answer measures the link's speed.
         received: the peer's values, once they are here. answered: the peer has promised to average, or refused.
         heard: something came from the peer. reason: why the exchange failed; '' if it has not.
     """

@@ -1,10 +1,10 @@
-"""A worker's part in making the final model. `server/gossip/gather.py` is the coordinator's part; read it first.
+"""A worker's part in making the final model that all end with. `server/gossip/gather.py` is the coordinator's part.
 
 The coordinator gives the worker a place in a tree (`Gather`). The worker fetches the sums of its children, adds its own
 model, and has the total ready for its parent. Then it fetches the final model from the parent, and has that ready for
 its children. The root makes the final model by dividing its sum. If no mean is wanted, or the root has a final model
-already, only the way down is used. Nothing is sent unasked, so the receiver makes up for any lost message by asking
-again.
+already, only the way down is used. Models are sent only on request, and requests are repeated if a message is lost.
+Each tree is one numbered attempt; if a worker is lost, the coordinator begins another.
 
 The worker stores the final model beside its own until `Agreed` says that all waiting workers have the same one. So an
 attempt that fails halfway destroys nothing, even if the coordinator is lost.
@@ -44,7 +44,7 @@ class _Tree:
 
     @property
     def asked(self) -> list[Peer]:
-        """Whom this worker has to get something from now: its children, or then its parent."""
+        """The workers to fetch from now: the children whose sums are missing, and after them the parent."""
         if self.missing:
             return [child for child in self.gather.children if child.rank in self.missing]
         return [self.gather.parent] if self.gather.parent and not self.has_model else []
@@ -56,14 +56,14 @@ class FinalModel:
     def __init__(self, config: Config, model: LocalModel, peers: Peers) -> None:
         self._config, self._model, self._peers = config, model, peers
         self._call: Call | None = None
-        self._sequence = 0
+        self._sequence = 0  # numbers the user's call; the coordinator's answer repeats it
         self._again = math.inf
-        """When to tell the coordinator again, which has not answered yet."""
+        """When to repeat the `Finish` message that the coordinator has not answered yet."""
         self._attempt = 0
         self._tree: _Tree | None = None
         """The latest attempt; None before the first, and once this worker has trained on."""
-        self._result: Result | None = None
-        self._values: dict[Key, NDArray] = {}  # of the result
+        self._result: Result | None = None  # identifies the final model that this worker holds
+        self._values: dict[Key, NDArray] = {}  # the arrays of that model
 
     def begin(self, call: Call, sequence: int, now: float) -> list[Action]:
         self._call, self._sequence = call, sequence
@@ -83,7 +83,7 @@ class FinalModel:
         finish = Finish(
             sequence=self._sequence, rank=self._model.rank, round=model.round,
             schema=model.schema.hash if model.schema else "", loss=call.loss if call else None,
-            timeout=max(call.deadline - now, 0.0) * 0.9 if call else 0.0,
+            timeout=max(call.deadline - now, 0.0) * 0.9 if call else 0.0,  # so the coordinator times out first
             attempt=self._attempt, result=self._current,
         )  # fmt: skip
         return [Send(SCHEDULER, finish)]
@@ -110,7 +110,7 @@ class FinalModel:
             return self._ask(tree) if tree.missing else self._go_on(tree, now)
         if message.parent is not None:
             return self._ask(tree)
-        if message.result is None:
+        if message.result is None:  # this is the root, and its own model becomes the final one
             return self._take(tree, values, now)
         return self._take(tree, self._values, now) if message.result == self._result else []
 
@@ -139,7 +139,7 @@ class FinalModel:
     def receive_agreed(self, message: Agreed) -> list[Action]:
         """End the user's call: all workers that wait have the same final model.
 
-        If this user does not wait, the message only confirms that the coordinator knows so.
+        If no call is waiting here, the message only acknowledges our `Finish`.
         """
         if message.sequence != self._sequence:
             return []
@@ -184,10 +184,10 @@ class FinalModel:
             key: (value / tree.models).astype(self._model.values[key].dtype)
             for key, value in tree.sums.items() if tree.models
         }  # fmt: skip
-        return self._take(tree, self._model.values | means, now)  # what is not of a floating type is the root's
+        return self._take(tree, self._model.values | means, now)  # non-float arrays keep the root's values
 
     def _take(self, tree: _Tree, values: dict[Key, NDArray], now: float) -> list[Action]:
-        """Store the final model beside the trained one, tell the coordinator, and hand it down."""
+        """Store the final model beside the trained one, where the children can fetch it, and tell the coordinator."""
         gather = tree.gather
         result = Result(gather.round, gather.attempt, digest_of(values))
         if gather.result is not None:

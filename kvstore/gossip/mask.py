@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels.philox import splitmix64
 
 _TABLE = 8
-"""The table of skips ends at this many times c: one word in 3000 is beyond, skips that far and selects nothing."""
+"""The table of skips has this many times c entries. One word in 3000 skips past its end, and selects nothing."""
 
 
 def masks(seed: int, round: int, sizes: Sequence[int], c: int, dense_below: int = 0) -> list[NDArray[np.int64]]:
@@ -44,7 +44,7 @@ def selected(key: int, round: int, tensor: int, size: int, c: int) -> NDArray[np
     table = _skips(c)
     found, position = [], -1
     while position < size - 1:
-        expected = (size - position) / c
+        expected = (size - position) / c  # draw four standard deviations more, so that one pass nearly always suffices
         skips = np.searchsorted(table, words.random_raw(int(expected + 4 * expected**0.5) + 8), side="right")
         positions = position + np.cumsum(np.minimum(skips + 1, len(table)))
         found.append(positions[skips < len(table)])
@@ -58,7 +58,7 @@ def _skips(c: int) -> NDArray[np.uint64]:
     """T[k] = floor(2^64 (1 - (1 - 1/c)^(k+1))): below T[k] are the words that skip at most k elements."""
 
     def table() -> Iterable[int]:
-        left = 1 << 128
+        left = 1 << 128  # (1 - 1/c)^k in fixed point, with 128 fractional bits
         for _ in range(_TABLE * c):
             left = left * (c - 1) // c
             yield ((1 << 128) - left) >> 64

@@ -90,7 +90,7 @@ class Schema:
         self.sizes = [math.prod(entry.shape) for entry in exchanged]
         shared = (settings.c, settings.dense_below, settings.seed, settings.value_dtype)
         self.hash = hashlib.blake2b(msgspec.msgpack.encode([ordered, shared]), digest_size=8).hexdigest()
-        self._drawn: tuple[int, list[NDArray]] = (0, [])
+        self._drawn: tuple[int, list[NDArray]] = (0, [])  # caches the last round's positions
 
     def positions(self, round: int) -> list[NDArray]:
         """Return which elements of each array are exchanged in a round, the same on both sides."""

@@ -32,7 +32,7 @@ class Rounds:
 
     Attributes:
         closed: why this worker exchanges no more; '' while it does.
-        exchange: the one that is under way; it ends with the round at the latest.
+        exchange: the exchange that is under way, if any; it ends with the round at the latest.
         must_undo: the coordinator said that the last exchange has to be taken back.
         probes: measures the speeds to other workers.
         counters: rounds by their `Outcome`, those `undone`, and the `sent_bytes` and `received_bytes` of values.
@@ -53,7 +53,7 @@ class Rounds:
         """The report on that round; None until it is over here."""
         self._call: Call | None = None
         self._last: PairExchange | None = None
-        """The exchange before, whose peer may ask again."""
+        """The previous exchange, kept in case its peer repeats its values."""
         self._early: tuple[str, Exchange, Sequence[Frame]] | None = None
         """Values of a peer that was faster, and who sent them."""
         self._change: Change = {}
@@ -68,7 +68,7 @@ class Rounds:
         if self._report is None and now >= self._ends:
             # The peer has given up by now. The report lets the coordinator count on this worker in the next round.
             schema, text = self._model.schema, "this worker came too late for the round"
-            was_last = schema is not None and schema.settings.rounds == self._round.round
+            was_last = schema is not None and schema.settings.rounds == self._round.round  # no other will end the call
             return self._finish(Outcome.FAILED, text) if was_last else self._tell(Outcome.FAILED, text)
         return interrupted + self._start(now)
 
@@ -115,7 +115,7 @@ class Rounds:
             actions += self.probes.load(self._model.rank, message.probe, size, now, timeout)
         actions += self._start(now)
         if self.exchange is None and message.peer is not None and schema is not None:
-            schema.positions(message.round)  # are worked out while the user trains
+            schema.positions(message.round)  # compute and cache them while the user trains
         return actions
 
     def receive_exchange(self, sender: str, message: Exchange, frames: Sequence[Frame]) -> list[Action]:
@@ -124,7 +124,7 @@ class Rounds:
             if exchange is not None and message.round == exchange.offer.round:
                 answer = exchange.receive(message, frames)
                 return [Send(sender, answer), *self._complete_exchange()]
-        last_ended = self._round.round - (self._report is None)
+        last_ended = self._round.round - (self._report is None)  # without a report, the current round is still open
         if self.closed or message.round <= last_ended:
             reason = self.closed or (self._report and self._report.reason) or f"round {message.round} is over here"
             return [Send(sender, refusal(self._model.rank, message, reason))]
@@ -181,7 +181,7 @@ class Rounds:
             sent = schema.select(message.round, call.values)
         except NonFiniteError as error:  # the peer is told at once, and trains on
             self._call = None
-            self._model.round = message.round  # this one is over here; if it was the last, no other will come
+            self._model.round = message.round  # the round counts as over; if it was the last, no other will come
             call.handle.fail(error.fresh(rank=self._model.rank))
             return self._tell(Outcome.FAILED, error.text) + self._answer_early()
         offer = Exchange(rank=self._model.rank, round=message.round, schema=schema.hash)

@@ -17,8 +17,8 @@ class GossipSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     Attributes:
         c: one element in c is exchanged per round, on average.
-        b_thres: the MB/s that a link must exceed to be preferred.
-        t_thres: the rounds after which a meeting no longer counts as recent.
+        b_thres: the bandwidth in MB/s that a link must exceed to be preferred when workers are paired.
+        t_thres: the number of rounds after which an exchange between two workers no longer counts as recent.
         rounds: how many rounds the job has; 0 for no end.
         local_steps: how many calls of `pushpull` make a round.
         variant: how workers are reconnected that have not met for long; see `server/gossip/matching.py`.

@@ -1,7 +1,7 @@
 """How a worker gets its first model, and hands its model to others.
 
-At the start of a job rank 0's values are passed on from worker to worker. A worker that joins later gets the model that
-another worker has at that time.
+The coordinator names the worker to fetch it from, the source. At the start of a job, rank 0's values are passed on in
+this way. A joiner, a worker that arrives after rounds have begun, gets its source's current model.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ class Sources:
         self._joined_with: tuple[dict[Key, ModelEntry], dict[Key, NDArray]] | None = None
         """A joiner's whole first model, from which all its calls of `init` are served."""
         self._damaged: set[int] = set()
-        """Workers whose models a joiner refused."""
+        """The ranks whose models this joiner refused, because they held NaN or infinity."""
 
     def assign(self, task: Start, now: float) -> list[Action]:
-        """Take up whom the coordinator named as the source of the first model."""
+        """Fetch from the source that the coordinator named. If its model was refused before, `init` fails."""
         self._task, init = task, self._init
         if init is not None and task.source is not None and task.source.rank in self._damaged:
             ranks = ", ".join(map(str, sorted(self._damaged)))
@@ -116,7 +116,7 @@ class Sources:
         return self._peers.send(self._task.source, Fetch(sequence=self._sequence, rank=self._model.rank, keys=keys))
 
     def _take(self, entries: dict[Key, ModelEntry], values: dict[Key, NDArray]) -> None:
-        """End the user's call with those of the values that it is about, unless they do not match its arrays."""
+        """End the user's `init` with the values of its keys, or with an error if they do not match its arrays."""
         init, self._init = self._init, None
         assert init is not None
         for key, entry in init.entries.items():

@@ -63,13 +63,13 @@ INSTEAD = {
     "save": KEEP, "load": KEEP, "save_optimizer_states": STATES, "load_optimizer_states": STATES,
 }  # fmt: skip
 """What to do in place of each call of `KVStore` that needs servers."""
-NOWHERE: NDArray = np.empty(0, np.int64)
+NOWHERE: NDArray = np.empty(0, np.int64)  # no positions; np.concatenate needs at least one array
 Outs: TypeAlias = Sequence[tuple[Key, list[Any]]]
 """Per key the arrays to write into; none where a new one is to be made."""
 
 
 class GossipStore(BaseStore):
-    """Made by `kvstore.create('dist_gossip')`; joins the job, and returns when the job is complete.
+    """Made by `kvstore.create('dist_gossip')`, which joins the job and returns once all initial workers have joined.
 
     Keys, arrays and results are those of `KVStore`; a value is one array, and all keys of floating types are mixed.
     """
@@ -179,7 +179,7 @@ class GossipStore(BaseStore):
         with self._opened():
             self._check_model(pairs)
             check_outs(outs, self._templates)
-            if 0 < self.settings.rounds <= self.round:
+            if 0 < self.settings.rounds <= self.round:  # 0 rounds means no limit
                 text = f"all {self.settings.rounds} rounds of the job are over: call final_model or close"
                 raise ClosedError(text)
             if loss is not None:
@@ -250,7 +250,7 @@ class GossipStore(BaseStore):
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _report(self) -> Report:
-        """What the worker's thread tells the coordinator of this worker with its signs of life."""
+        """Return the statistics for the heartbeat. Raw bytes are what exchanging whole models would have taken."""
         counters = self._thread.machine.rounds.counters
         raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
         return Report(
@@ -285,8 +285,8 @@ class GossipStore(BaseStore):
     ) -> Any:  # fmt: skip
         """Write values into `outs`, and return `out`, or new arrays in the form of `key`.
 
-        `trained`: arrays that differ from `values` only by `changes`; little is written where the caller passed them as
-        `out` too.
+        `trained` are the caller's input arrays, which differ from `values` only by `changes`. Where one of them is also
+        an output, only the changed elements are written.
         """
         for name, targets in outs:
             changed = [NOWHERE, *(change[name][0] for change in changes if name in change)]

@@ -92,9 +92,9 @@ class GossipWorker(MemberMachine):
         self.final = FinalModel(config, self.model, self.peers)
         self._sequences = itertools.count(1)
         self._waiting: dict[tuple[int, int, bool], tuple[str, Fetch]] = {}
-        """Questions of other workers that have no answer yet, and who sent them."""
+        """Requests that cannot be answered yet, with their senders, by (rank, sequence, is for the final model)."""
         self._user: Call | None = None
-        self._turn = 0
+        self._turn = 0  # counts this worker's barriers
         self._barrier: Barrier | None = None
         """The message that asks for a barrier, if that is what the user waits for."""
         self._barrier_again = math.inf
@@ -108,7 +108,7 @@ class GossipWorker(MemberMachine):
     # --- the user -------------------------------------------------------------------------------------------------
 
     def call(self, begin: Callable[[GossipWorker, Call, float], list[Action]], call: Call, now: float) -> list[Action]:
-        """Begin a call of the user by one of the next four methods, unless this worker is out."""
+        """Begin a call of the user by `begin`, one of the next four methods, unless this worker is out of the job."""
         if self.member.error is not None:
             call.handle.fail(self.member.error)
             return []
@@ -131,7 +131,7 @@ class GossipWorker(MemberMachine):
 
     def barrier(self, call: Call, now: float) -> list[Action]:
         self._turn += 1
-        left = max(call.deadline - now, 0.0) * 0.9
+        left = max(call.deadline - now, 0.0) * 0.9  # so the coordinator times out first, and says who is missing
         self._barrier = Barrier(sequence=next(self._sequences), rank=self.rank, turn=self._turn, timeout=left)
         self._barrier_again = now + self.config.retry
         return [Send(SCHEDULER, self._barrier)]
@@ -161,7 +161,7 @@ class GossipWorker(MemberMachine):
             case Fetch():
                 self._waiting[message.rank, message.sequence, message.attempt > 0] = (sender, message)
                 return []
-            case Model(attempt=0):
+            case Model(attempt=0):  # a first model; attempts at the final model count from 1
                 return self.sources.receive_model(message, frames)
             case Model():
                 return self.final.receive_model(message, frames, now)
@@ -170,7 +170,7 @@ class GossipWorker(MemberMachine):
             case Loaded():
                 return self.rounds.receive_loaded(message, now)
             case Failed():
-                return []  # a message of ours that the peer could not take: its deadline ends what waits for an answer
+                return []  # the peer rejected a message of ours; whatever waits for its answer will time out
             case _:
                 raise ProtocolError(f"{type(message).__name__} from {sender} is nothing a gossip worker expects")
 
@@ -191,7 +191,7 @@ class GossipWorker(MemberMachine):
         """Repeat what got no answer, and end the user's call when its deadline has passed."""
         self.member.round = self.model.round
         actions = self.member.tick(now)
-        if now >= self._ready_again and not self.rounds.closed:  # a Finish says too that the model is complete
+        if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
             actions += self._tell_ready(now)
         actions += self.sources.tick(now) + self.rounds.tick(now) + self.final.tick(now)
         user = self._user
@@ -249,7 +249,7 @@ class GossipWorker(MemberMachine):
         self.model.rank = start.rank
         self.settings = msgspec.json.decode(start.settings, type=GossipSettings)
         actions = self.sources.assign(start, now)
-        if self.model.schema is not None:  # it was in before
+        if self.model.schema is not None:  # this worker is rejoining, so repeat what it last told the coordinator
             actions += self.final.tell(now) if self.rounds.closed else self._tell_ready(now)
         return actions
 

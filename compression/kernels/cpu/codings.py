@@ -1,8 +1,8 @@
 """The loops of the codings in numba: same names and same bits as `reference/codings`. Imported on first use only.
 
 Codewords are shifted into a 64-bit register, of which whole bytes are written. A decoder loads 8 bytes at once, and
-looks up the next bits as long as these suffice. What is read is copied in front of a pad first, so that loads never
-leave it, and the position is compared with the budget before each load.
+looks up codewords in a table until those bits are used up. Its input is copied into a padded buffer, and the position
+is checked before each load, so that no load reads outside the buffer. `data` and `out` of type int are addresses.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.compression.kernels.huffman import code_lengths as code_lengths_pyt
 canonical, code_lengths = jit(canonical_python), jit(code_lengths_python)
 
 _PAD = 16  # bytes that may be read or written behind the last
-_SURE = 57  # bits that a load brings from any place on
+_SURE = 57  # a load yields at least this many valid bits, wherever in a byte it starts
 
 
 @jit
@@ -42,7 +42,7 @@ def _load(data: int, place: int | np.int64) -> Any:
 
 @jit
 def _put(out: int, at: int, word: np.uint64, count: int | np.int64, code: np.uint64, length: np.uint64) -> Any:
-    """Append 1 to 56 bits without a branch; `count` < 8 bits of `word`, before and after, are not in a whole byte."""
+    """Append `length` (1 to 56) bits at byte `at`. The low `count` (< 8) bits of `word` are its unfinished byte."""
     word = (word << length) | code
     count += np.int64(length)
     carray(longs_at(out + at), 1)[0] = _swapped(word << np.uint64(64 - count))
@@ -84,7 +84,7 @@ def _levels(pairs: NDArray[np.uint8], twos: NDArray[np.uint32]) -> None:
 @jit
 def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], sent: NDArray[Any]) -> Any:
     size, count, last = 0, 0, -1
-    for i in range(len(symbols)):  # without a branch but for rare gaps: what is not to stay is written over
+    for i in range(len(symbols)):  # to avoid a branch, always write, but advance only if the symbol is sent
         gap, is_sent = i - last - 1, symbols[i] != zero
         while is_sent and gap >= largest:
             gaps[size] = largest
@@ -131,7 +131,7 @@ def _read(
             return False
         word, stop = _load(data, place), min(m, i + _SURE // head)
         entry = heads[word >> rest]
-        if entry == 0:
+        if entry == 0:  # longer than `head` bits, or invalid: search all codewords
             at = np.searchsorted(starts, word, side="right") - 1
             entry = order[at]
             if at < 0 or (word ^ starts[at]) >> np.uint64(64 - (entry & uint32(255))):
@@ -162,7 +162,7 @@ def _four(data: int, place: int | np.int64, heads: NDArray[np.uint32]) -> Any:
 
 @jit
 def _read_pairs(data: int, ends: NDArray[np.int64], heads: NDArray[np.uint32], fours: NDArray[np.uint32]) -> Any:
-    """Read the four quarters into the rows of `fours` side by side, so that none waits for another's codewords."""
+    """Read the four quarters of a `huffman` stream into the rows of `fours`, interleaved for the CPU to overlap."""
     p0, p1, p2, p3, last = 8 * ends[0], 8 * ends[1], 8 * ends[2], 8 * ends[3], 8 * ends[4]
     for i in range(fours.shape[1]):
         if max(max(p0, p1), max(p2, p3)) > last:
@@ -210,10 +210,10 @@ def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
 
 @lru_cache(maxsize=64)
 def _lookup(coding: Code, s: int) -> tuple[int, NDArray[np.uint32], NDArray[np.uint64], NDArray[np.uint32]]:
-    """How codewords are found: by the next `head` bits, longer ones among all.
+    """Return the decoding tables `head, heads, starts, order`. An entry is symbol << 8 | length.
 
-    Returns head, then symbol << 8 | length by the next bits (0 where the codeword is longer, or there is none), then
-    all codewords as the highest bits of a number, in order, and symbol << 8 | length of each.
+    `heads` maps the next `head` bits to an entry, or to 0 if the codeword is longer or invalid. For those cases
+    `starts` has all codewords, left-aligned in 64 bits and sorted, and `order` has their entries.
     """
     words = words_of(coding, s)
     symbols = np.flatnonzero(words)

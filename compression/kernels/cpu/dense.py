@@ -1,4 +1,4 @@
-"""The kernels of `reference/dense` in numba: same names, same bits. They are shaped like those of `cpu/twobit`."""
+"""The kernels of `reference/dense`, which documents them, in numba: same names, same bits."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _round_floats(
     """
     nbytes, mantissa, bias, top = kind
     scaled_bits, shifted_bits, n = scaled.view(np.uint32), shifted.view(np.uint32), len(values)
-    drop = uint32(23 - mantissa)
+    drop = uint32(23 - mantissa)  # float32 has 23 bits of mantissa, and an exponent bias of 127
     half, rebias = uint32((1 << (22 - mantissa)) - 1), uint32((127 - bias) << mantissa)
     magic_bits, least = uint32((151 - bias - mantissa) << 23), uint32((128 - bias) << 23)
     most, sign = uint32(top), uint32(32 - 8 * nbytes)
@@ -68,7 +68,7 @@ def _round_floats(
         shifted[i] = abs(scaled[i]) + magic
     for i in range(n):
         magnitude = uint32(scaled_bits[i] & uint32(0x7FFFFFFF))
-        odd = uint32(uint32(magnitude >> drop) & uint32(1))
+        odd = uint32(uint32(magnitude >> drop) & uint32(1))  # makes ties round to even
         normal = uint32(uint32(uint32(magnitude + uint32(half + odd)) >> drop) - rebias)
         normal = min(normal, most)
         small = uint32(shifted_bits[i] - magic_bits)
@@ -95,6 +95,7 @@ def _encode_floats(x: Floats, scales: Floats, block: int, kind: Kind, codes: NDA
 
 @jit
 def _widen(codes: NDArray[Any], scale: np.float32, kind: Kind, f: Floats, target: Floats) -> None:
+    """target += decoded codes * scale. `f` is scratch, and `w` is its bits."""
     nbytes, mantissa, bias, _ = kind
     w, shift = f.view(np.uint32), uint32(23 - mantissa)
     magnitude, top = uint32((1 << (8 * nbytes - 1)) - 1), uint32(1 << (8 * nbytes - 1))
@@ -165,7 +166,7 @@ def sums_of_squares(x: Floats, sums: NDArray[Any]) -> None:
 
 @jit
 def sum_lanes(lanes: NDArray[Any]) -> Any:
-    """Add up a power of two of numbers by halves, as all twins do; they are overwritten."""
+    """Sum the lanes in place by folding them in halves, in the reference's order. Their number is a power of two."""
     half = len(lanes) // 2
     while half:
         for i in range(half):
@@ -220,6 +221,7 @@ def _encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: 
                 sums = uint64(sums + z)  # each byte counts to 128 at most
                 # the multiplication gathers the eight flags of a word in its top byte
                 part[j] = uint8(uint64(z * uint64(0x8040201008040201)) >> uint64(56))
+            # Add the eight bytes of `sums` to `count`, the number of elements >= 0.
             even = uint64(0x00FF00FF00FF00FF)
             pairs = uint64(uint64(sums & even) + uint64(uint64(sums >> uint64(8)) & even))
             count += uint64(uint64(pairs * uint64(0x0001000100010001)) >> uint64(48))

@@ -1,7 +1,8 @@
-"""The kernels of `reference/eden` in numba: same names, same bits. Rules are those of `cpu/twobit`.
+"""The kernels of `reference/eden` in numba: same names, same bits.
 
-A block and its transform stay in the L1 cache. The transform is written in vectors of 8 floats, since no compiler finds
-those of the first three stages by itself; everything else is loops over 32-bit lanes that it turns into vectors.
+A plane holds one bit for each element of a block, in `lanes` words: bit k of word j belongs to element k * lanes + j.
+A block stays in the L1 cache. The Walsh-Hadamard transform is written in explicit vectors of 8 floats, since the
+compiler cannot vectorise its first three stages; all other loops it vectorises by itself.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ _LANES = 8  # floats of a vector
 
 
 def _butterflies(first_stages: bool) -> Any:
-    """Transform 8 vectors of 8 floats, the first at an index and each `stride` elements after the one before.
+    """Return an intrinsic that transforms 8 vectors of 8 floats, which begin at `index`, `stride` elements apart.
 
-    Vectors k and k + 1, then k + 2, then k + 4 become sum and difference; with `first_stages` the floats of each vector
-    do so before.
+    For h = 1, 2, 4, vectors k and k + h become their sum and difference. With `first_stages`, the same is first done to
+    the floats within each vector.
     """
 
     @intrinsic
@@ -180,7 +181,7 @@ def _encode(
         piece, rotated = values[start : start + width], y[:width]
         block_planes = planes[first * bits : (first + lanes) * bits]
         sums_of_squares(piece, lengths[:lanes])
-        length = sum_lanes(lengths[:lanes])
+        length = sum_lanes(lengths[:lanes])  # the squared norm
         factor = float32(min(1 / np.sqrt(length), FLOAT32_MAX))
         rotated[len(piece) :] = 0
         _multiply(piece, signs[first : first + lanes], factor, rotated)
@@ -188,6 +189,7 @@ def _encode(
         _collect_signs(rotated, block_planes[:lanes], sums[:lanes])
         block_planes[lanes:] = 0
         step = np.float64(level[0])
+        # Build up <y, c> and |c|^2 level by level, where y is the rotated block and c its rounded values.
         product, square = step * np.float64(sum_lanes(sums[:lanes])), step * step * width
         for i in range(1, len(level)):
             low, high = np.float64(level[i - 1]), np.float64(level[i])
@@ -233,7 +235,7 @@ def _decode(
 
 
 def _masks(levels: Floats) -> Words:
-    """Bits whose exclusive or gives a level: mask i counts where all bits of i are set in the level's index."""
+    """Return masks for decoding without a lookup: level n is the XOR of all masks i for which n & i == i."""
     masks = levels.view(np.uint32).copy()
     h = 1
     while h < len(masks):

@@ -20,7 +20,7 @@ _HALF = np.uint64(32)
 def fill_dither(
     words: NDArray[np.uint32], key_low: np.uint32, key_high: np.uint32, chunk: np.uint32, first_block: int, blocks: int
 ) -> None:
-    """words[4 j .. 4 j + 3] = block first_block + j; `words` is uint32, its uint16 view are the numbers in order."""
+    """Fill `words` with four random words for each of `blocks` counter values, starting at `first_block`."""
     for j in range(blocks):
         c0, c1, c2, c3 = uint32(first_block + j), uint32(chunk), uint32(0), uint32(0)
         k0, k1 = uint32(key_low), uint32(key_high)

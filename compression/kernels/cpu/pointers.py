@@ -29,7 +29,7 @@ carray, float32, uint8, uint32, uint64 = _numba.carray, _numba.float32, _numba.u
 types = _numba.types
 intrinsic: Callable[[Callable[..., Any]], Any] = importlib.import_module("numba.extending").intrinsic
 
-AHEAD = 256  # elements of 4 bytes that memory is asked for in front of a loop; measured, as is the size of a block
+AHEAD = 256  # how far loops prefetch, in elements of 4 bytes (16 to a cache line); found by measuring
 
 
 def private_folder() -> Path | None:
@@ -50,9 +50,9 @@ def private_folder() -> Path | None:
 
 
 class Cache(importlib.import_module("numba.core.caching").FunctionCache):  # type: ignore[misc]
-    """numba's files of compiled functions. It reads them without what compiling needs, as numba loads that first.
+    """numba's disk cache of compiled functions, read without first loading all that compiling needs, as numba does.
 
-    That took two thirds of a second of each process that compresses.
+    This saves two thirds of a second in each process that compresses.
     """
 
     def load_overload(self, signature: Any, target: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The kernels of `reference/sparse` in numba: same names, same results. Rules are those of `cpu/twobit`.
+"""The kernels of `reference/sparse` in numba: same names, same results.
 
 Selection: a threshold from a sample leaves slightly more than k candidates, one pass over a byte mask collects them,
 and the exact cut is made among them. Where the sample was wrong (few distinct values, periodic data) NumPy selects.
@@ -35,7 +35,7 @@ def _collect(bits: Words, least: np.uint32, room: int, where: Indices, magnitude
         for i in range(len(piece)):
             mask[i] = uint8(uint32(piece[i] & MAGNITUDE) >= least)
         hit = 0
-        for j in range((len(piece) + 7) // 8):  # without a branch: words of eight in which there is one
+        for j in range((len(piece) + 7) // 8):  # list the groups of eight that hold a candidate, without a branch
             hits[hit] = j
             hit += words[j] != 0
         for h in range(hit):
@@ -55,7 +55,7 @@ def select_largest(x: Floats, k: int) -> Indices:
     least, room = _sampled_threshold(x, k), 3 * k + _SMALL
     indices, sizes = np.empty(room + _PIECE, np.int64), np.empty(room + _PIECE, np.uint32)
     count = _collect(x.view(np.uint32), np.uint32(least), room, indices, sizes)
-    if count < (k if least > 1 else 0):
+    if count < (k if least > 1 else 0):  # too many (-1), or too few although non-zero elements were left out
         return sparse_numpy.select_largest(x, k)
     indices, sizes, surplus = indices[:count], sizes[:count], count - k
     if surplus <= 0:
@@ -72,5 +72,5 @@ def _sampled_threshold(x: Floats, k: int) -> int:
     """Magnitude bits that probably leave somewhat more than k elements; at least 1, which leaves all but zeros."""
     sample = x.view(np.uint32)[:: _SAMPLED[x.size >= _LARGE]] & MAGNITUDE
     expected = k * sample.size / x.size
-    rank = min(int(expected + 4 * math.sqrt(expected)) + 4, sample.size)
+    rank = min(int(expected + 4 * math.sqrt(expected)) + 4, sample.size)  # a margin of four standard deviations
     return max(int(np.partition(sample, sample.size - rank)[sample.size - rank]), 1)

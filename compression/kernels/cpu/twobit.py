@@ -1,7 +1,7 @@
 """The kernels of `reference/twobit` in numba: same names, same bits. Imported on first use only.
 
-Shape of all of them: a branch-free loop over one code per byte in a scratch that stays in the L1 cache, and a
-pack or spread loop over 32-bit words. numba's cache does not notice changes of a compiled function in another file.
+Each block takes two loops. One, without branches, works on one code per byte, in a buffer that stays in the L1 cache.
+The other packs or unpacks four codes at a time. Beware: numba's cache misses changes to functions in other files.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ def _best_threshold(x: Floats) -> float:
         exponent = uint32(bits[i] >> uint32(23)) & uint32(255)
         counts[exponent] += 1
         sums[exponent] += abs(x[i])
+    # `count` and `total` cover the magnitudes >= threshold / 2; `gain` is how much sending them cuts the squared error.
     best, most, count, total = 0.0, 0.0, counts[255], sums[255]
     count, total = count + counts[254], total + sums[254]
     threshold = 2.0**127
@@ -74,7 +75,7 @@ def _best_threshold(x: Floats) -> float:
 
 @jit
 def spread(byte: np.uint8) -> Any:
-    """Four codes -> four bytes of value + 1: 0, 1 or 2. The low bit counts only below a high bit: 01 is nothing."""
+    """Unpack four codes into the four bytes of a word, as value + 1: 10 gives 0, 11 gives 2, and 00 and 01 give 1."""
     x = uint32(byte)
     y = uint32(
         uint32(x >> uint32(6))
@@ -90,7 +91,7 @@ def spread(byte: np.uint8) -> Any:
 @jit
 def _decode2(data: NDArray[np.int64], t: np.float32, out: Floats, add: bool) -> None:
     """Write or add the sum of the payloads whose addresses are in `data`."""
-    zero = float32(len(data))  # so many payloads of value 0, each counted as value + 1
+    zero = float32(len(data))  # the count that means 0, since each payload adds its value + 1
     words = np.empty(_BLOCK // 4, np.uint32)
     counts = words.view(np.uint8)
     for base in range(0, len(out), _BLOCK):

@@ -19,16 +19,16 @@ def encode(x: Array, key: int, chunk: int, block: int, bits: int, scaled: bool, 
     check(scales, np.float32, blocks)
     check(codes, np.uint32, words * bits)
     levels = moved_to(x, LEVELS[bits]), np.int32(bits)
-    squares, lengths = (np.empty_like(x, np.float64, shape=(size,)) for size in (words, blocks))
+    squares, squared_norms = (np.empty_like(x, np.float64, shape=(size,)) for size in (words, blocks))
     factors, y, sums = (np.empty_like(x, shape=(size,)) for size in (blocks, padded, words * LEVELS[bits].size))
     counts = np.empty_like(sums, np.uint32)
     launch("eden_squares", words, x, n, padded, block, squares)
-    launch("eden_factors", blocks, squares, padded, block, np.float64(FLOAT32_MAX), lengths, factors)
+    launch("eden_factors", blocks, squares, padded, block, np.float64(FLOAT32_MAX), squared_norms, factors)
     launch("eden_turn", words, x, n, padded, block, np.uint64(key), np.uint32(chunk), factors, y)
     _transform(y, block)
     launch("eden_round", words, y, padded, block, *levels, codes, sums, counts)
     rule = np.int32(scaled), np.float64(largest_scale(bits, block))
-    launch("eden_scales", blocks, sums, counts, padded, block, *levels, *rule, lengths, factors, scales)
+    launch("eden_scales", blocks, sums, counts, padded, block, *levels, *rule, squared_norms, factors, scales)
 
 
 def decode(scales: Array, codes: Array, key: int, chunk: int, block: int, bits: int, add: bool, out: Array) -> None:

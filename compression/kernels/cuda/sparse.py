@@ -1,4 +1,4 @@
-"""The kernels of `reference/sparse` over CuPy's own partition and indexing: no thread of ours could select alone."""
+"""Selection has no CUDA kernel of ours: the reference runs on CuPy arrays, with CuPy's partition and indexing."""
 
 from kvstore.compression.kernels.reference.sparse import select_largest
 

@@ -1,1 +1,1 @@
-"""The kernels in plain NumPy: the oracle of the tests, and what serves without numba."""
+"""The kernels in plain NumPy: the oracle of the tests, and the fallback without numba."""

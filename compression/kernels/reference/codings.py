@@ -1,4 +1,4 @@
-"""The loops of the codings as plain text of zeros and ones: the oracle of the tests, and what serves without numba."""
+"""The loops of `kernels/codings`, on strings of '0' and '1': the tests' oracle, and the fallback without numba."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def write(symbols: NDArray[Any], words: Words) -> tuple[Bytes, int]:
     """The codewords of the symbols as bytes, and their exact number of bits."""
     texts = {symbol: _text(int(words[symbol])) for symbol in np.unique(symbols).tolist()}
     text = "".join(texts[symbol] for symbol in symbols.tolist())
-    return np.packbits(np.frombuffer(text.encode(), np.uint8) - 48), len(text)
+    return np.packbits(np.frombuffer(text.encode(), np.uint8) - 48), len(text)  # 48 is ord("0")
 
 
 def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
@@ -64,7 +64,7 @@ def read(coding: Code, data: Bytes, bits: int, s: int, levels: Levels) -> None:
 
 
 def read_pairs(data: Bytes, ends: Counts, lengths: Counts, count: int) -> Bytes:
-    """The pairs: a quarter of them, in whole bytes, between each two of the five `ends`."""
+    """Decode `count` Huffman-coded pairs. Quarter i of them is in data[ends[i] : ends[i + 1]]."""
     symbols = {_text(word): symbol for symbol, word in enumerate(canonical(lengths)[0].tolist()) if word}
     pairs = []
     for start, stop in pairwise(ends):

@@ -3,8 +3,8 @@
 The twins `cpu/dense` and `cuda/dense` give the same bits. Arrays are 1-d and contiguous. Blocks (buckets) start at
 multiples of `block`; the last may be shorter.
 
-A scale is 0 where the block's largest magnitude is so small that the quotient would be below the smallest normal
-float32: such a block, all zeros above all, decodes to exact zeros, and nothing is divided by zero.
+A block's scale is its largest magnitude divided by the largest code. If that is below the smallest normal float32, as
+for a block of zeros, the scale is 0: the block decodes to exact zeros, and nothing is divided by zero.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ def encode_signs(x: Floats, residual: Floats, bucket: int, means: int, scales: F
 
 
 def decode_signs_add(bits: Bytes, scales: Floats, bucket: int, means: int, out: Floats) -> None:
-    """out += the scale of the element's bit: + the first, - the last of its bucket."""
+    """out += the bucket's first scale where the bit is 1, and minus its last scale where it is 0."""
     up = np.unpackbits(bits, count=out.size).astype(bool)
     pairs = scales.reshape(-1, means)
     values = np.where(up, _spread(pairs[:, 0], bucket, out.size), -_spread(pairs[:, -1], bucket, out.size))

@@ -1,8 +1,8 @@
 """The kernels of EDEN and DRIVE by array functions that NumPy and CuPy share: the reference of `cpu/eden`.
 
-A block is `width` elements, a power of two. Word j of width // 32 words of 32 bits belongs to the elements j,
-j + width // 32, j + 2 * width // 32, ...: bit k to the k-th of them. So one instruction treats neighbouring elements
-alike, and no bit has to be moved between them. Signs and codes are both kept in this way.
+A block has `width` elements, a power of two. Signs and codes are stored in planes. A plane holds one bit per element,
+in width // 32 words: bit k of word j belongs to element k * (width // 32) + j. Neighbouring elements thus use the same
+bit of neighbouring words, which suits vector instructions. `codecs/eden.py` has the formulas.
 
 The order of all additions is fixed, so that every processor and device computes the same bits: the servers and the
 workers add decoded payloads to copies of the same values, which must stay equal for ever.
@@ -36,7 +36,7 @@ BOUNDS = {bits: (levels[1:] + levels[:-1]) / np.float32(2) for bits, levels in L
 
 
 def largest_scale(bits: int, block: int) -> float:
-    """Return the largest scale of a block. No decoded value overflows with it, but the largest float still arrives."""
+    """Return the largest scale with which no decoded value can overflow float32."""
     return float(np.float32(0.99999 * FLOAT32_MAX / (block * float(LEVELS[bits][-1]))))
 
 
@@ -68,20 +68,21 @@ def encode(x: Array, key: int, chunk: int, block: int, bits: int, scaled: bool, 
         rows = np.zeros_like(x, shape=(padded.stop - padded.start,))
         rows[: part.stop - part.start] = x[part]
         rows = rows.reshape(-1, 32, width // 32)
-        lengths = _sum(np.square(rows, dtype=np.float64))
+        squared_norms = _sum(np.square(rows, dtype=np.float64))
         with np.errstate(divide="ignore"):
-            factors = np.minimum(1 / np.sqrt(lengths), FLOAT32_MAX).astype(np.float32)
+            factors = np.minimum(1 / np.sqrt(squared_norms), FLOAT32_MAX).astype(np.float32)
         signs = _signs(x, key, chunk, padded, width)
         y = transform(_negated(rows * factors[:, None, None], signs).reshape(-1, width)).reshape(rows.shape)
         magnitudes, index = np.abs(y), np.zeros_like(y, np.uint32)
-        products, squares = levels[0] * _sum(magnitudes), np.full_like(lengths, levels[0] * levels[0] * width)
+        # Build up <y, c> and |c|^2 level by level, where c is y rounded to the levels.
+        products, squares = levels[0] * _sum(magnitudes), np.full_like(squared_norms, levels[0] * levels[0] * width)
         for i, bound in enumerate(bounds, 1):
             large = magnitudes >= bound
             index += large
             products += (levels[i] - levels[i - 1]) * _sum(np.where(large, magnitudes, np.float32(0)))
             squares += (levels[i] * levels[i] - levels[i - 1] * levels[i - 1]) * large.sum(axis=(1, 2))
         with np.errstate(divide="ignore", invalid="ignore"):
-            found = products / factors / (width * squares) if scaled else lengths * factors / products
+            found = products / factors / (width * squares) if scaled else squared_norms * factors / products
         scales[which] = np.where(products > 0, np.minimum(found, largest_scale(bits, block)), 0)
         planes = [np.signbit(y), *(index >> bit & 1 for bit in range(bits - 1))]
         codes[_words(padded, bits)] = np.stack([_packed(plane) for plane in planes], axis=1).reshape(-1)
@@ -131,7 +132,7 @@ def _groups(n: int, block: int) -> Iterator[tuple[slice, slice, slice, int]]:
 
 
 def _words(padded: slice, planes: int) -> slice:
-    """The words of `planes` bits for each element of these places."""
+    """Return the range of words that holds this range of elements, at `planes` bits each."""
     return slice(padded.start // 32 * planes, padded.stop // 32 * planes)
 
 

@@ -1,10 +1,10 @@
 """The plain NumPy reference of the QSGD operator; `cpu/qsgd` and `cuda/qsgd.cu` give the same bits.
 
 Per bucket of d elements (the last may be shorter) with norm nu, in float32: a = min(|x| / nu * s, s), l = floor(a),
-the level is l, or l + 1 where the element's 16-bit number is below (a - l) * 65536, with the sign of x. Levels of
+the level is l, or l + 1 where a random 16-bit number is below (a - l) * 65536, with the sign of x. Levels of
 buckets of norm 0 are left out. Decoded is nu * (level / s).
 
-The l2 norm is summed as float64 in lanes (see `dense`), rounded to float32, and at most its largest number.
+The l2 norm is summed as float64 in a fixed order (see `dense.LANES`), and capped at the largest float32.
 """
 
 from __future__ import annotations

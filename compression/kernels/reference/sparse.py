@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from kvstore.compression.kernels.reference.twobit import Floats
 
 Indices = NDArray[np.int64]
-MAGNITUDE = np.uint32(0x7FFFFFFF)
+MAGNITUDE = np.uint32(0x7FFFFFFF)  # all bits of a float32 but the sign; as integers they sort like the magnitudes
 
 
 def select_largest(x: Floats, k: int) -> Indices:
@@ -28,9 +28,9 @@ def select_largest(x: Floats, k: int) -> Indices:
 
 
 def gaps_of(indices: Indices, largest: int) -> Indices:
-    """How many elements lie before each index, after the one before it.
+    """Return how many elements are skipped between each index and the one before it.
 
-    The number `largest` stands for as many elements and no index; the next number goes on from there.
+    `largest` is an escape code for long gaps: it skips that many elements, and the next number continues the gap.
     """
     gaps = indices.copy()
     gaps[1:] -= indices[:-1] + 1
@@ -43,7 +43,7 @@ def gaps_of(indices: Indices, largest: int) -> Indices:
 
 
 def indices_of(gaps: NDArray[Any], largest: int) -> Indices | None:
-    """The inverse of `gaps_of`; None where the last number is no gap."""
+    """The inverse of `gaps_of`; None if the gaps end with an escape code."""
     ends = gaps < largest
     indices: Indices = np.cumsum(gaps + ends, dtype=np.int64)
     indices -= 1

@@ -1,4 +1,4 @@
-"""The plain NumPy reference of the 2-bit kernels: the oracle of the tests, and what serves without numba.
+"""The plain NumPy reference of the 2-bit kernels: the oracle of the tests, and the fallback without numba.
 
 Arrays are 1-d and contiguous; data and results are the same, bit for bit, in all twins (`cpu/twobit`,
 `cuda/twobit`). Work goes in blocks that stay in the cache.
@@ -19,7 +19,7 @@ Bytes = NDArray[np.uint8]
 Words = NDArray[np.uint32]
 
 MOST_SUMMED = 127
-"""Payloads that one integer count takes: 127 codes of -1, 0, 1 stored as 0, 1, 2 fit a byte."""
+"""The most payloads that `decode2` sums at once: each adds 0, 1 or 2 to a counter of one byte."""
 
 _BLOCK = 16384
 _SHIFTS = np.array([6, 4, 2, 0], np.uint8)
@@ -33,7 +33,10 @@ def packed_size(n: int) -> int:
 
 
 def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float, out: Bytes) -> None:
-    """r += g; write 11 and r -= t where r >= least, 10 and r += t where r <= -least, else 00."""
+    """With r the residual and t the threshold: r += gradient; send +t where r >= least, -t where r <= -least.
+
+    What is sent is subtracted from r.
+    """
     t, low = np.float32(threshold), np.float32(least)
     out[:] = 0
     for span in spans(gradient.size):
@@ -50,10 +53,10 @@ def quantise2(gradient: Floats, residual: Floats, threshold: float, least: float
 
 
 def best_threshold(values: Floats) -> float:
-    """The power of two t with which one push of -t, 0 or t leaves least of the values unsent; 0: there is nothing.
+    """Return the power of two t for which rounding to -t, 0 or t leaves the least error; 0 if nothing would be sent.
 
-    An element is sent from t / 2 on, and takes t (2 |v| - t) off the sum of squares. Magnitudes are counted and added
-    by their exponent, then from the largest exponent down: exact for thousands of elements, so in any order.
+    An element v is sent if |v| >= t / 2, which reduces the squared error by t (2 |v| - t). Magnitudes are first summed
+    per exponent. For thousands of elements these sums are exact, so the result does not depend on their order.
     """
     magnitudes = np.abs(values)
     exponents = (magnitudes.view(np.uint32) >> np.uint32(23)).astype(np.intp)
