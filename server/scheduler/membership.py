@@ -225,10 +225,11 @@ class Membership:
                         register=structs.replace(register, role=role, rank=rank, endpoint="", host="", pid=0),
                         rank=rank,
                     )  # fmt: skip
-        known = self.processes.pop(f"{register.role} {register.rank}", None)
-        if known is None or known.state is not State.ACTIVE:
+        known = self.processes.get(f"{register.role} {register.rank}")
+        if known is None or known.state is not State.ACTIVE or register.job != self.job:
             text = f"{register.role} {register.rank} of job {register.job!r} was taken for lost, or replaced"
             return [failed(sender, PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0))]
+        del self.processes[known.node]
         known.node, known.register, known.life, known.reachable = sender, register, register.life, True
         known.trains = register.trains
         known.hear(now)

@@ -11,7 +11,7 @@ import pytest
 from kvstore.errors import PeerLostError
 from kvstore.machines.machine import SCHEDULER
 from kvstore.machines.member import MemberState
-from kvstore.network.messages import Exited
+from kvstore.network.messages import Exited, Failed, Register
 from kvstore.network.wire import Wire
 from kvstore.server.scheduler.membership import Membership
 from kvstore.terms import Role
@@ -183,3 +183,25 @@ def test_a_scheduler_that_hears_nobody_blames_its_own_link_for_a_while(cluster: 
     assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
     simulator.run(scheduler.absence)
     assert (len(scheduler.gone), scheduler.finished) == ((0, False) if heals else (5, True))
+
+
+def test_a_worker_that_returns_too_late_to_another_scheduler_can_be_replaced(cluster: Any) -> None:
+    sums(cluster, push_and_pull(cluster.workers))
+    *others, late = cluster.workers
+    cluster.simulator.stop(late.name)
+    restart(cluster)
+    sums(cluster, push_and_pull(others), 3 * DEATH)
+    cluster.simulator.resume(late.name)
+    cluster.run_until(lambda: cluster.simulator.machine(late.name).member.state is MemberState.FAILED, DEATH)
+    newcomer = join(cluster, late)
+    newcomer.enter("w", late)
+    assert sums(cluster, push_and_pull([*others, newcomer])) == [{7.0}] * 3
+
+
+def test_a_worker_of_another_job_cannot_take_a_rank_that_is_kept_open(cluster: Any) -> None:
+    cluster.simulator.stop("worker-2")
+    scheduler = restart(cluster)
+    cluster.run_until(lambda: scheduler.started, DEATH)
+    register = Register(role=Role.WORKER, rank=2, job="older", num_workers=3, num_servers=2, chunk_elements=64)
+    (answer,) = scheduler.receive("leftover", register, (), cluster.simulator.now)
+    assert isinstance(answer.message, Failed) and "of job 'older'" in answer.message.failure.text
