@@ -93,7 +93,10 @@ class Guard:
         """Let it end, since nothing is left to guard."""
         self._tell(DONE)
         with contextlib.suppress(Exception), self._process:  # trouble with the guard must not fail the launcher
-            self._process.wait(5.0)
+            try:
+                self._process.wait(_LIMIT)
+            finally:
+                self._process.kill()  # if it stands still: leaving this block waits for it without a limit
 
     def _tell(self, line: str) -> None:
         assert self._process.stdin is not None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -111,3 +112,12 @@ def test_guard_imports_the_standard_library_only() -> None:
         [sys.executable, "-I", "-S", "-c", code, guard.__file__], capture_output=True, text=True, check=True
     )
     assert "kvstore" not in told.stdout
+
+
+def test_a_guard_that_stands_still_does_not_hold_up_its_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "_LIMIT", 0.1)
+    watching = guard.Guard("no such job")
+    process: subprocess.Popen[bytes] = watching._process
+    process.send_signal(signal.SIGSTOP)
+    watching.dismiss()
+    assert process.returncode == -signal.SIGKILL
