@@ -86,12 +86,12 @@ def _sparse(symbols: NDArray[Any], zero: int, largest: int, gaps: NDArray[Any], 
     size, count, last = 0, 0, -1
     for i in range(len(symbols)):  # to avoid a branch, always write, but advance only if the symbol is sent
         gap, is_sent = i - last - 1, symbols[i] != zero
-        while is_sent and gap >= largest:
+        while gap * is_sent >= largest:  # one condition that is rarely true; `is_sent` alone cannot be predicted
             gaps[size] = largest
             size, gap = size + 1, gap - largest
         gaps[size], sent[count] = gap, symbols[i]
         size, count = size + is_sent, count + is_sent
-        last = i if is_sent else last
+        last += (i - last) * is_sent
     return size, count
 
 
