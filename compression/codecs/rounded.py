@@ -95,6 +95,7 @@ class Bf16(Fp16):
     params_type = Bf16Params
     kind: ClassVar[Format] = BF16
     largest = BF16.largest
+    usual_shares = Scaled.usual_shares  # no value is too small for it, so zeros are no reason to warn
 
 
 class BlockParams(Params, frozen=True):

@@ -179,7 +179,7 @@ def known(keys: Mapping[Key, T], wanted: Iterable[Key], what: str, rank: int) ->
     found = []
     for key in wanted:
         if key not in keys:
-            twin: Key = str(key) if isinstance(key, int) else int(key) if key.lstrip("-").isdecimal() else key
+            twin: Key = str(key) if isinstance(key, int) else int(key) if key.removeprefix("-").isdecimal() else key
             hint = f"; there is a key {twin!r}, which is another one" if twin != key and twin in keys else ""
             text = f"{what}: key {key!r} is not initialised on rank {rank}: call init or broadcast first{hint}"
             raise KeyNotInitializedError(text, key=key, rank=rank)

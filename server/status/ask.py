@@ -187,7 +187,11 @@ def _check_process(process: ProcessStatus, job: Status, deadline: float, config:
     """Say how a process of the job does. Raises KVStoreError with a `hint` if not well."""
     where = f"pid {process.pid} on {process.host or 'an unknown host'}, last seen {process.age:.1f} s ago"
     if process.state == "lost":
-        others = "the others go on, and a new worker may join" if job.gossip else "the job has to be started again"
+        others = (
+            "the others go on, and a new worker may join"
+            if job.gossip
+            else "a job goes on only with --restarts or --min-workers"
+        )
         raise KVStoreError(f"lost: {where}", hint=f"see its log; {others}")
     if process.role is Role.SERVER and process.state not in GONE:
         try:
