@@ -74,3 +74,8 @@ def test_a_count_that_nobody_has_checked_does_no_harm() -> None:
     for count in ("many", -5, 10**30, 2.5):
         share.count(codec_named("none"), Payload(bytes(16), {"count": count}), Context("w", 4))
     assert share.share == 0.75
+
+
+def test_users_of_bf16_are_not_told_to_take_bf16(rng: np.random.Generator, caplog: pytest.LogCaptureFixture) -> None:
+    train({"type": "bf16"}, 1e-42, rng)  # all of it arrives as zeros
+    assert not caplog.records

@@ -186,7 +186,7 @@ def test_a_missing_key_is_named_with_its_twin(kv: LocalStore) -> None:
     with pytest.raises(KeyNotInitializedError, match=r"key '3' is not initialised.*there is a key 3, ") as caught:
         kv.pull("3")
     assert caught.value.key == "3"
-    with pytest.raises(KeyNotInitializedError, match="first$"):
+    with pytest.raises(KeyNotInitializedError, match=r"first$"):
         kv.pull("--3")
 
 
