@@ -76,6 +76,10 @@ def test_a_count_that_nobody_has_checked_does_no_harm() -> None:
     assert share.share == 0.75
 
 
-def test_users_of_bf16_are_not_told_to_take_bf16(rng: np.random.Generator, caplog: pytest.LogCaptureFixture) -> None:
-    train({"type": "bf16"}, 1e-42, rng)  # all of it arrives as zeros
-    assert not caplog.records
+@pytest.mark.parametrize(("codec", "warns"), [("fp16", True), ("bf16", False)])
+def test_users_of_bf16_are_not_told_to_take_bf16(
+    codec: str, warns: bool, rng: np.random.Generator, caplog: pytest.LogCaptureFixture
+) -> None:
+    nearly_all_zero: Any = np.eye(1, 1000)
+    train({"type": codec}, nearly_all_zero, rng)
+    assert ("take bf16" in caplog.text) == warns
