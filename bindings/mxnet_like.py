@@ -90,7 +90,7 @@ class KVStore:
 
     def pull(self, key: Any, out: Any = None, priority: int = 0, ignore_sparse: bool = True) -> None:
         """Write values into `out`, which is needed."""
-        self._store.pull(key, _given(out), priority)
+        self._store.pull(key, _required_out(out), priority)
 
     def pushpull(self, key: Any, value: Any, out: Any = None, priority: int = 0) -> None:
         """Push `value`, then pull into `out`, or into `value` where there is none."""
@@ -98,7 +98,7 @@ class KVStore:
 
     def broadcast(self, key: Any, value: Any, out: Any, priority: int = 0) -> None:
         """Create keys with rank 0's values and pull them."""
-        self._store.broadcast(key, value, _given(out), priority)
+        self._store.broadcast(key, value, _required_out(out), priority)
 
     def _barrier(self) -> None:
         self._store.barrier()
@@ -178,7 +178,7 @@ def waitall() -> None:
     """Return at once: nothing is ever pending."""
 
 
-def _given(out: Any) -> Any:
+def _required_out(out: Any) -> Any:
     if out is None:
         raise TypeError("pull and broadcast need `out`, as in MXNet; a store of kvstore.create returns new arrays")
     return out

@@ -142,29 +142,29 @@ def parse_params(mapping: Mapping[str, object], *, top_level: bool = True) -> Pa
     return params
 
 
-def parse_pull(given: object) -> Params | Literal["none"]:
+def parse_pull(pull: object) -> Params | Literal["none"]:
     """The parameters by which pulled values are encoded, from what a user wrote for `pull`.
 
     Args:
-        given: `none`, `auto`, the name of a codec, or a mapping such as {'type': 'qsgd', 'bits': 8}, also as JSON text.
+        pull: `none`, `auto`, the name of a codec, or a mapping such as {'type': 'qsgd', 'bits': 8}, also as JSON text.
 
     Raises:
         ParameterError: the codec does not suit pulls, or a parameter is wrong or has a meaning for pushes alone.
         UnknownNameError: no codec has this name.
     """
-    if given == "none":
+    if pull == "none":
         return "none"
-    setting = given
-    if isinstance(given, str):
+    setting = pull
+    if isinstance(pull, str):
         try:
-            setting = json.loads(given) if given.startswith("{") else {"type": given}
+            setting = json.loads(pull) if pull.startswith("{") else {"type": pull}
         except ValueError:
-            raise parameter_error("pull", given, allowed_for_pulls()) from None
+            raise parameter_error("pull", pull, allowed_for_pulls()) from None
     if not isinstance(setting, Mapping):
-        raise parameter_error("pull", given, allowed_for_pulls())
+        raise parameter_error("pull", pull, allowed_for_pulls())
     for name in _FOR_PUSHES_ALONE:
         if name in setting:
-            raise parameter_error("pull", given, f"a codec without {name!r}, which is a parameter of pushes")
+            raise parameter_error("pull", pull, f"a codec without {name!r}, which is a parameter of pushes")
     params = parse_params({"pull": "none", **setting}, top_level=False)
     if params.type == "none":
         return "none"
@@ -175,7 +175,7 @@ def parse_pull(given: object) -> Params | Literal["none"]:
             if codec.feedback
             else "changes pulled values too much with these parameters"
         )
-        raise parameter_error("pull", given, f"{allowed_for_pulls()}: {params.type} {reason}")
+        raise parameter_error("pull", pull, f"{allowed_for_pulls()}: {params.type} {reason}")
     return params
 
 

@@ -110,6 +110,6 @@ def check_dense(gradient: Tensor, parameter: str, key: str | None = None) -> Non
         )  # fmt: skip
 
 
-def refused(parameter: str, given: object, allowed: str) -> ParameterError:
-    text = f"{parameter}: got {given}, allowed is {allowed}"
-    return ParameterError(text, parameter=parameter, given=str(given), allowed=allowed)
+def refused(parameter: str, value: object, allowed: str) -> ParameterError:
+    text = f"{parameter}: got {value}, allowed is {allowed}"
+    return ParameterError(text, parameter=parameter, given=str(value), allowed=allowed)

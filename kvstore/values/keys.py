@@ -168,9 +168,9 @@ def _per_device(key: Key, value: Any, what: str) -> list[Any]:
 
 
 def _refused(key: object, allowed: str) -> ParameterError:
-    given = repr(key) if len(repr(key)) <= SHOWN else f"{repr(key)[:SHOWN]}..."
+    shown = repr(key) if len(repr(key)) <= SHOWN else f"{repr(key)[:SHOWN]}..."
     return ParameterError(
-        f"{given} cannot be a key: allowed is {allowed}", parameter="key", given=given, allowed=allowed
+        f"{shown} cannot be a key: allowed is {allowed}", parameter="key", given=shown, allowed=allowed
     )
 
 

@@ -64,8 +64,8 @@ def run_with_snapshots(
         settings = snapshot_settings(folder, every, resume, plan.gossip)
         code = run(replace(plan, env={**plan.env, **settings}))
         if code and not temporary and (saved := folder or resume):
-            whole = complete(parts_in(Path(saved)))
-            text = f"--resume {saved} goes on from round {whole[-1].round}" if whole else f"{saved} has no snapshot yet"
+            found = complete(parts_in(Path(saved)))
+            text = f"--resume {saved} goes on from round {found[-1].round}" if found else f"{saved} has no snapshot yet"
             click.echo(remark(text), err=True)
     finally:
         if code not in (0, STOPPED + signal.SIGINT) and temporary and complete(parts_in(Path(temporary))):

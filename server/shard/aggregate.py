@@ -111,7 +111,7 @@ class Aggregate:
                 self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
         assert self._sum is not None
         if writable:
-            self._own()
+            self._make_writable()
         return self._sum
 
     @cached_property
@@ -143,7 +143,7 @@ class Aggregate:
         if self._sum is None:
             self._sum = values
             if values.dtype != self._dtype or not values.flags.aligned or values.nbytes < KEPT_WHERE_IT_ARRIVED:
-                self._own()
+                self._make_writable()
         elif self._owned:
             self._sum += values
         else:
@@ -156,9 +156,9 @@ class Aggregate:
             self._sum, self._owned = self._new_array(pushes[0].context.n, self._dtype), True
             codec.write_all(opened, self._sum)
         else:
-            self._own()
+            self._make_writable()
             codec.add_all(opened, self._sum)
 
-    def _own(self) -> None:
+    def _make_writable(self) -> None:
         if not self._owned and self._sum is not None:
             self._sum, self._owned = self._sum.astype(self._dtype), True
