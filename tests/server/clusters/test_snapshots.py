@@ -106,7 +106,9 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     members = [SimpleNamespace(rank=rank, job="", gone={(Role.WORKER, 0)}) for rank in range(3)]
     machines: list[Any] = [SimpleNamespace(member=member, snapshot_rounds=()) for member in members]
     snapshots = [Snapshots(calls[worker.rank], cluster.config, machines[worker.rank], 0) for worker in cluster.workers]
-    programs = [train(worker, snapshots[worker.rank], random.Random(f"{seed} {worker.rank}")) for worker in cluster.workers]
+    programs = [
+        train(worker, snapshots[worker.rank], random.Random(f"{seed} {worker.rank}")) for worker in cluster.workers
+    ]
     cluster.run_programs(programs)
     cluster.simulator.run(5.0)
     assert latest_whole(tmp_path).round == 8
