@@ -42,6 +42,9 @@ _EVENTS, _READABLE = int(zmq.EVENTS), int(zmq.POLLIN)
 _FROM = int(zmq.SRCFD)
 _ENCRYPTION = 33
 """Bytes by which CURVE makes a frame longer: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
+_ZERO_COPY_RECV = 10
+"""An option of ZeroMQ's context that pyzmq has no name for. While it is on, a small frame that waits to be read holds
+on to the whole buffer of 18 kB in which it arrived. Frames above 8 kB have a buffer of their own either way."""
 _NOBLOCK, _MORE, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.RCVMORE), int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
@@ -61,6 +64,7 @@ class ZmqTransport:
         self._longest_frame = longest_frame or max(config.limits.frame, config.limits.header)
         self._forks = _forks
         self._context = zmq.Context()
+        self._context.set(_ZERO_COPY_RECV, 0)
         self._router: zmq.Socket[bytes] | None = None
         self._visitors: Visitors | None = None
         self._dealers: dict[str, zmq.Socket[bytes]] = {}
@@ -195,7 +199,8 @@ class ZmqTransport:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
-        name = self._names.get(socket)
+        """Take a batch of messages, and fewer if they have many frames: each costs hundreds of bytes in Python."""
+        name, frames_left = self._names.get(socket), self._frame_limit
         for _ in range(_BATCH):
             try:
                 first = socket.recv(_NOBLOCK)
@@ -205,7 +210,8 @@ class ZmqTransport:
             if socket.getsockopt(_MORE):
                 self._take_rest(socket, frames)
             arrived.append((name or first.hex(), frames))
-            if not int(socket.getsockopt(_EVENTS)) & _READABLE:
+            frames_left -= len(frames)
+            if frames_left <= 0 or not int(socket.getsockopt(_EVENTS)) & _READABLE:
                 return
 
     def _take_rest(self, socket: zmq.Socket[bytes], frames: list[Frame]) -> None:

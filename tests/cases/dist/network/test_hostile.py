@@ -121,9 +121,13 @@ def attack(endpoint: str, messages: list[list[bytes]]) -> None:
         with context.socket(zmq.DEALER) as dealer:
             identify(dealer, user_secret())
             dealer.setsockopt(zmq.LINGER, 2000)
+            dealer.setsockopt(zmq.RCVHWM, 0)  # full of answers, it would miss a cut connection and never send the rest
             dealer.connect(endpoint)
             for message in messages:
                 dealer.send_multipart(message)
+            sent = dealer.send(bytes(Limits.header + 1), copy=False, track=True)
+            assert sent is not None
+            sent.wait(60)  # else a slow machine would get less of the attack
     for raw in (b"", b"GET / HTTP/1.1\r\n\r\n", messages[0][0], bytes(1000), b"\xff" * 1000):
         with socket.create_connection((host, int(port))) as connection:
             connection.sendall(raw)
@@ -153,10 +157,15 @@ def train_beside_strangers() -> Any:
     kv.init("w", np.zeros(500, np.float32))
     kv.set_optimizer("sgd", learning_rate=1.0, momentum=0.5)
     ones = np.ones(500, np.float32)
-    values = [kv.pushpull("w", ones)]
+
+    def step() -> list[float]:
+        """Return few numbers, so that this worker's memory does not grow with the time that an attack takes."""
+        return list(set(kv.pushpull("w", ones).tolist()))
+
+    values = [step()]
     tell(f"ready{kv.rank}")
     while not (FOLDER / "enough").exists():
-        values.append(kv.pushpull("w", ones))
+        values.append(step())
         if kv.rank == 0 and (FOLDER / "attacked").exists():
             tell("enough")  # told before a barrier and looked for after it: all stop at the same round
         kv.barrier()
@@ -166,14 +175,14 @@ def train_beside_strangers() -> Any:
         [caught(load, FOLDER / name) for load in (kv.load_optimizer_states, kv.load)]
         for name in ("crafted", "crafted.npz", "crafted.pt")
     ]
-    values.append(kv.pushpull("w", ones))
+    values.append(step())
     kv.barrier()
     kv.close()
     momentum, weight, exact = 0.0, 0.0, True
     for value in values:
         momentum = 0.5 * momentum - kv.num_workers
         weight += momentum
-        exact = exact and bool((value == np.float32(weight)).all())
+        exact = exact and value == [float(np.float32(weight))]
     return [refused, exact, len(values)]
 
 
@@ -237,6 +246,40 @@ def test_the_port_for_workers_elsewhere_stands_the_same(run_job: Any, tmp_path: 
                 joined.kill()
         assert [exact for _, exact, _ in job.finish().ok()] == [True, True]
     assert not (tmp_path / "executed").exists()
+
+
+LATE_READER = """
+import time
+from kvstore.config import Config
+from kvstore.network.zmq import ZmqTransport
+transport = ZmqTransport(Config(dead_after=100.0))
+print(transport.bind("tcp://127.0.0.1:0"), flush=True)
+unread = int(input())
+deadline = time.monotonic() + 60
+while unread:
+    assert time.monotonic() < deadline, f"{unread} messages have not come"
+    arrived = transport.receive(1.0)
+    unread -= len(arrived)
+print("all read", flush=True)
+input()
+"""
+
+
+def test_a_flood_that_has_all_arrived_before_any_of_it_is_read_takes_little_memory() -> None:
+    """The worst that a busy machine can do to the two tests above. This bound leaves them 5 MB for the job itself."""
+    messages = flood(hostile_messages("job", Path("/" + "x" * 80), seed=1))
+    command, pipe = [sys.executable, "-c", LATE_READER], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as reader:
+        try:
+            assert reader.stdout is not None
+            endpoint, process = reader.stdout.readline().strip(), psutil.Process(reader.pid)
+            before = process.memory_info().rss
+            attack(endpoint, messages)
+            print(sum(len(frames[0]) <= Limits.header for frames in messages), file=reader.stdin, flush=True)
+            assert reader.stdout.readline() == "all read\n"
+            assert peak_memory(process) - before < 45e6
+        finally:
+            reader.kill()
 
 
 def crafted_file(name: str, marker: Path) -> bytes:
