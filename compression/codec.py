@@ -183,6 +183,7 @@ class Codec(ABC):
         """Encode `x`: 1-d, contiguous, float32 (`none`: the key's dtype), finite, `ctx.n` elements; not changed.
 
         Returns the payload and the next state. The memory of `state` may be used again in the state returned.
+        A state that was loaded lies on the host, wherever `x` lies: see `conversions.moved_to`.
         """
 
     @abstractmethod

@@ -58,10 +58,10 @@ class PowerSgd(Codec):
         rows, columns = matrix_of(ctx.shape)
         rank = min(self.params.rank, rows, columns)
         if state is None or state["q"].size != columns * rank:
-            state = {"q": self._start(columns * rank, x, ctx)}
+            state = {"q": self._start(columns * rank, ctx)}
         scale = kernels_for("dense", x).max_abs(x)
         matrix = x.reshape(rows, columns) / np.float32(scale or 1)  # so that no square can overflow
-        p = np.linalg.qr(matrix @ state["q"].reshape(columns, rank))[0]
+        p = np.linalg.qr(matrix @ moved_to(x, state["q"]).reshape(columns, rank))[0]
         q = (matrix.T @ p).reshape(-1)
         data = np.concatenate([p.reshape(-1), q]).astype("<f4", copy=False).view(np.uint8)
         meta = {"rows": rows, "columns": columns, "rank": rank, "scale": float(scale)}
@@ -102,11 +102,11 @@ class PowerSgd(Codec):
                 product *= np.float32(scale)
             _add(product.reshape(-1).clip(-FLOAT32_MAX, FLOAT32_MAX), out[first * columns :][: product.size])
 
-    def _start(self, size: int, like: Array, ctx: Context) -> Array:
+    def _start(self, size: int, ctx: Context) -> Array:
         """The first Q, alike on all workers: uniform in [-1, 1)."""
         key = stream_key(self.params.seed, Purpose.START, 0, ctx.key, 0)
         drawn = words(key, 0, size).astype(np.float64) / 2**31 - 1
-        return moved_to(like, drawn.astype(np.float32))
+        return drawn.astype(np.float32)
 
 
 def _add(values: Array, out: Array) -> None:

@@ -259,7 +259,7 @@ class Ef21(SparseCodec):
 
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         """Encode the largest elements of x - sent, where `state["sent"]` is the sum of all increments so far."""
-        sent = np.zeros_like(x) if state is None else state["sent"]
+        sent = np.zeros_like(x) if state is None else moved_to(x, state["sent"])
         with np.errstate(over="ignore"):
             change = (x - sent).clip(-LARGEST, LARGEST)
         payload, increment = self.send_largest(change, self.params.ratio)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import ml_dtypes
@@ -229,6 +230,16 @@ def test_state_goes_in_and_comes_out(codec: Codec, rng: np.random.Generator) -> 
         fresh = KeyEncoder("w", 500, F4, chunk_elements=128)
         fresh.load_state(second.state())
         second = fresh
+
+
+def test_a_state_in_other_memory_is_brought_to_the_gradient(codec: Codec, rng: np.random.Generator) -> None:
+    """Without a CUDA device, the state is what lies elsewhere: like an array of CuPy, it comes only by `get`."""
+    first, second = rng.standard_normal((2, 1024)).astype(np.float32)
+    ctx = Context("w", 1024, shape=(32, 32))
+    _, state = codec.encode(first, None, ctx)
+    elsewhere = state and {name: SimpleNamespace(get=array.copy, size=array.size) for name, array in state.items()}
+    actual, expected = codec.encode(second, elsewhere, ctx)[0], codec.encode(second, state, ctx)[0]
+    assert actual.data.tobytes() == expected.data.tobytes()
 
 
 def test_payloads_of_earlier_versions_decode_to_the_same(name: str) -> None:
