@@ -107,6 +107,12 @@ def cli(ctx: click.Context) -> int:
     return _run_scheduler(read_config(required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED))
 
 
+def _port_or_off(context: click.Context, option: click.Parameter, value: str) -> int | None:
+    if value != "off" and not (value.isdecimal() and int(value) < 1 << 16):
+        raise click.BadParameter(f"{value!r} is neither a port, 0 to 65535, nor off")
+    return None if value == "off" else int(value)
+
+
 @cli.command()
 @_MEMBER
 @click.option("--port", metavar="PORT", help="The same as --root-port: where this scheduler listens; 0 for any.")
@@ -116,7 +122,9 @@ def cli(ctx: click.Context) -> int:
     "--journal", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
     help="With --gossip: keep here what a scheduler started again needs to go on with the job.",
 )  # fmt: skip
-@click.option("--page", type=PORT, metavar="PORT", help="Show the job at this port of 127.0.0.1.")
+@click.option(
+    "--page", default="off", metavar="PORT|off", callback=_port_or_off, help="Show the job at this port of 127.0.0.1."
+)
 @click.option("--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening.")
 def scheduler(
     port: str | None, gossip: bool, journal: Path | None, page: int | None, ready_fd: int | None, **settings: Any
@@ -140,12 +148,6 @@ def scheduler(
 def server(imports: tuple[str, ...], **settings: Any) -> int:
     """Run a server, which holds values and sums gradients."""
     return _run_server(read_config(role=Role.SERVER, **settings), imports)
-
-
-def _port_or_off(context: click.Context, option: click.Parameter, value: str) -> int | None:
-    if value != "off" and not (value.isdecimal() and int(value) < 1 << 16):
-        raise click.BadParameter(f"{value!r} is neither a port, 0 to 65535, nor off")
-    return None if value == "off" else int(value)
 
 
 @cli.command(context_settings=BEFORE_COMMAND)

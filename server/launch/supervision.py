@@ -235,6 +235,8 @@ class Supervision:
     def _advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
             return ""  # a gossip job has no snapshots: each worker holds a whole model
+        if self.plan.restarts and not self.restarts:
+            return f". The job has used up --restarts {self.plan.restarts}"
         if process.role is Role.SCHEDULER and code:
             return ". With --restarts N, another one takes its place while rounds go on"
         if self.plan.snapshots:

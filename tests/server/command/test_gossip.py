@@ -62,7 +62,7 @@ def test_scheduler_of_a_gossip_job_needs_no_servers(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(cli_module, "_run_scheduler", record)
     environment = {"DMLC_NUM_WORKER": "3", "DMLC_NUM_SERVER": ""}
-    options = ["scheduler", "--gossip", "--port", "0", "--journal", "a.json"]
+    options = ["scheduler", "--gossip", "--port", "0", "--journal", "a.json", "--page", "off"]
     assert CliRunner().invoke(cli, options, env=environment).exit_code == 7
     ((config, journal),) = found
     assert (config.num_workers, config.num_servers, journal) == (3, 0, Path("a.json"))

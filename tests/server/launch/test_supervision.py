@@ -388,6 +388,7 @@ def test_the_scheduler_of_a_job_with_servers_is_replaced() -> None:
     assert (supervision.phase, supervision.restarts) == (Phase.RUNNING, 0)
     play(supervision, ("exited", SCHED, -9, 3.0))
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137), "no restart is left"
+    assert supervision.advice == ". The job has used up --restarts 1"
 
 
 def test_no_restart_is_left_or_somebody_ends_the_job() -> None:
