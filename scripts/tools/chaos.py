@@ -230,7 +230,13 @@ class Job:
         """Wait for the end, `limit` seconds at most; return what each rank found, of those that ended well."""
         self.wait(lambda: False, limit)
         self.close()
-        return [json.loads(path.read_text()) for path in sorted(self.folder.glob("result-*"))]
+        found = [json.loads(path.read_text()) for path in sorted(self.folder.glob("result-*"))]
+        self.total = max([self.total, *(rank["rounds"] for rank in found)])  # workers may have heard of the end late
+        return found
+
+    def last_snapshot(self) -> int:
+        """Return the round of the last complete snapshot; 0 if there is none."""
+        return max((written.round for written in complete(parts_in(self.folder / "snapshots"))), default=0)
 
     def speed(self) -> float:
         (first, begin), (last, end) = self.rounds[0], self.rounds[-1]
@@ -253,7 +259,7 @@ def has_ended(process: psutil.Process) -> bool:
 def wrong(job: Job, found: list[dict[str, Any]]) -> list[str]:
     if job.launcher.returncode or len(found) < job.workers:
         return [f"exit code {job.launcher.returncode}, {len(found)} of {job.workers} workers ended well"]
-    snapshot = max((written.round for written in complete(parts_in(job.folder / "snapshots"))), default=0)
+    snapshot = job.last_snapshot()
     round_seconds = statistics.median(end - begin for (_, begin), (_, end) in pairwise(job.rounds))
     is_stale = (job.total - snapshot) * round_seconds > SNAPSHOT_AGE
     return [
@@ -292,6 +298,7 @@ def main(
     longest, hit = dict[str, float](), set[str]()
     with closing(Job(results / "disturbed", workers, hosts, compression, step_time)) as job:
         job.recover()
+        job.wait(lambda: job.last_snapshot() > 0)  # so that what a seed does depends less on the speed of the disk
         begin = time.monotonic()
         for together in faults(seed, roles, kinds, workers):
             job.wait(lambda: False, every * chance.uniform(2 / 3, 4 / 3))

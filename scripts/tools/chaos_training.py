@@ -49,6 +49,7 @@ def train(folder: Path, compression: str, step_time: float) -> None:
             progress.write(f"{kv.rank} {kv.round} {time.monotonic()}\n")
             time.sleep(step_time)
     result = {
+        "rounds": kv.round,
         "weights": hashlib.sha256(weights["w"].tobytes()).hexdigest(),
         "counted once": float(weights["count"][0]) == counted(kv.round),
         "learnt": float(np.abs(weights["w"] - goal).mean()) < 0.1,
