@@ -232,11 +232,17 @@ class Supervision:
         has_servers = any(other.role is Role.SERVER for other in self.alive)
         return process.role is Role.SCHEDULER and has_servers and code not in (0, BEGIN_ANEW, WRONG_SETTINGS)
 
+    @property
+    def _used_up(self) -> str:
+        """A sentence to append if the job had restarts and has none left; else ''."""
+        allowed, left = self.plan.restarts, self.restarts
+        return f". The job has used up --restarts {allowed}" if allowed and not left else ""
+
     def _advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
             return ""  # a gossip job has no snapshots: each worker holds a whole model
-        if self.plan.restarts and not self.restarts:
-            return f". The job has used up --restarts {self.plan.restarts}"
+        if self._used_up:
+            return self._used_up
         if process.role is Role.SCHEDULER and code:
             return ". With --restarts N, another one takes its place while rounds go on"
         if self.plan.snapshots:
@@ -250,11 +256,12 @@ class Supervision:
             self.replaced.append(now)
             return self._replace(process, text)
         if others_train and len(self.workers) + self.plan.elsewhere < least:
+            self.advice = self._used_up
             self._stop(f"{text}; fewer than {least} workers are left", exit_code, now, self.plan.grace)
             return []
         self.first_loss = self.first_loss or (text, exit_code)
         sequel = "the others go on" if self.workers or self.guests else "waiting for workers on other machines"
-        return [Say(f"{text}; {sequel}")] if others_train else []
+        return [Say(f"{text}; {sequel}{self._used_up}")] if others_train else []
 
     def _replace(self, process: Process, text: str) -> list[Action]:
         self.restarts -= 1

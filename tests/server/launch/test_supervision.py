@@ -309,7 +309,10 @@ def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
         Restart(W1),
     ]
     supervision.started(W1, 1.0)
-    assert Restart(W0) not in play(supervision, ("exited", W0, 3, 2.0)), "once in all"
+    assert play(supervision, ("exited", W0, 3, 2.0)) == [
+        report(W0, 3),
+        Say("worker 0 exited with code 3; the others go on. The job has used up --restarts 1"),
+    ]
     play(supervision, ("exited", W1, 0, 3.0), ("exited", SCHED, 0, 4.0))
     assert (supervision.exit_code, supervision.verdict) == (3, "worker 0 exited with code 3"), (
         "what was replaced is well"
@@ -321,6 +324,9 @@ def test_job_ends_once_fewer_than_its_least_number_of_workers_are_left() -> None
     assert play(supervision, ("exited", W1, -9, 1.0)) == [report(W1, -9)]
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137)
     assert supervision.verdict == "worker 1 was killed by SIGKILL; fewer than 2 workers are left"
+    supervision = running(restarts=1, min_workers=2)
+    play(supervision, ("exited", W1, -9, 1.0), ("started", W1, 1.0), ("exited", W1, -9, 9.0))
+    assert (supervision.phase, supervision.advice) == (Phase.GRACE, ". The job has used up --restarts 1")
 
 
 # name: (processes that end, with exit code and those that stand still, whether the job starts again)
