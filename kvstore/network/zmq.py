@@ -43,8 +43,8 @@ _FROM = int(zmq.SRCFD)
 _ENCRYPTION = 33
 """Bytes by which CURVE makes a frame longer: the name of its command, a nonce, flags and a tag (ZeroMQ's RFC 26)."""
 _ZERO_COPY_RECV = 10
-"""An option of ZeroMQ's context that pyzmq has no name for. While it is on, a small frame that waits to be read holds
-on to the whole buffer of 18 kB in which it arrived. Frames above 8 kB have a buffer of their own either way."""
+"""An option of ZeroMQ's context that pyzmq has no name for. We turn it off: with it, a frame below 8 kB that waits to
+be read holds on to the whole buffer of 18 kB in which it arrived. Larger ones have their own buffer either way."""
 _NOBLOCK, _MORE, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.RCVMORE), int(zmq.NOBLOCK | zmq.SNDMORE)
 
 
@@ -199,7 +199,7 @@ class ZmqTransport:
             shutil.rmtree(folder, ignore_errors=True)
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
-        """Take a batch of messages, and fewer if they have many frames: each costs hundreds of bytes in Python."""
+        """Take a batch of messages. It ends early at as many frames as one message may have: each costs memory."""
         name, frames_left = self._names.get(socket), self._frame_limit
         for _ in range(_BATCH):
             try:

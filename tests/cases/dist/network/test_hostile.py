@@ -121,13 +121,14 @@ def attack(endpoint: str, messages: list[list[bytes]]) -> None:
         with context.socket(zmq.DEALER) as dealer:
             identify(dealer, user_secret())
             dealer.setsockopt(zmq.LINGER, 2000)
-            dealer.setsockopt(zmq.RCVHWM, 0)  # full of answers, it would miss a cut connection and never send the rest
+            dealer.setsockopt(zmq.RCVHWM, 0)  # no limit: a socket that is full of answers does not connect again
             dealer.connect(endpoint)
             for message in messages:
                 dealer.send_multipart(message)
+            # A last frame, too long to be stored, tells when all have left: a slow machine gets the whole attack too.
             sent = dealer.send(bytes(Limits.header + 1), copy=False, track=True)
             assert sent is not None
-            sent.wait(60)  # else a slow machine would get less of the attack
+            sent.wait(60)
     for raw in (b"", b"GET / HTTP/1.1\r\n\r\n", messages[0][0], bytes(1000), b"\xff" * 1000):
         with socket.create_connection((host, int(port))) as connection:
             connection.sendall(raw)
@@ -211,7 +212,7 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
             for host, port in listening:
                 assert ask_status(f"tcp://{host}:{port}", 30.0).job == scheduler.job
             grown = max(process.memory_info().rss - before for process, before in memory.items())
-        assert max(peak_memory(process) - before for process, before in memory.items()) < 50e6
+        assert max(peak_memory(process) - before for process, before in memory.items()) < 50e6, f"seed {seed}"
         for name in ("crafted", "crafted.npz", "crafted.pt"):
             (job.folder / name).write_bytes(crafted_file(name, marker))
         job.tell("attacked")
@@ -267,7 +268,7 @@ input()
 
 def test_a_flood_that_has_all_arrived_before_any_of_it_is_read_takes_little_memory() -> None:
     """The worst that a busy machine can do to the two tests above. This bound leaves them 5 MB for the job itself."""
-    messages = flood(hostile_messages("job", Path("/" + "x" * 80), seed=1))
+    messages = flood(hostile_messages("job", Path("/" + "x" * 80), seed=1))  # most frames then have 120 bytes
     command, pipe = [sys.executable, "-c", LATE_READER], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as reader:
         try:
@@ -275,7 +276,8 @@ def test_a_flood_that_has_all_arrived_before_any_of_it_is_read_takes_little_memo
             endpoint, process = reader.stdout.readline().strip(), psutil.Process(reader.pid)
             before = process.memory_info().rss
             attack(endpoint, messages)
-            print(sum(len(frames[0]) <= Limits.header for frames in messages), file=reader.stdin, flush=True)
+            stored = sum(len(frames[0]) <= Limits.header for frames in messages)
+            print(stored, file=reader.stdin, flush=True)  # only now does it begin to read
             assert reader.stdout.readline() == "all read\n"
             assert peak_memory(process) - before < 45e6
         finally:
