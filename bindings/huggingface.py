@@ -7,7 +7,7 @@ kv = kvstore.create("dist_sync")                        # kvstore-server launch 
 trainer = Trainer(
     model, TrainingArguments(output_dir=f"out/{kv.rank}", max_steps=1000),
     train_dataset=data.shard(kv.num_workers, kv.rank),  # each worker learns from a part of its own
-    callbacks=[LocalStepsCallback(every=100)],
+    callbacks=[LocalStepsCallback(sync_every=100)],
 )
 trainer.train()
 """
@@ -18,6 +18,7 @@ import logging
 from typing import Any
 
 from kvstore.errors import ConfigError
+from kvstore.optimizer.local_steps import sync_interval
 
 try:
     from transformers import TrainerCallback
@@ -31,15 +32,15 @@ _log = logging.getLogger("kvstore")
 
 
 class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
-    """Lets each worker train with its own Trainer, and synchronises their models once in `every` optimizer steps.
+    """Lets each worker train with its own Trainer, and synchronises their models every `sync_every` optimizer steps.
 
     Only parameters that are trained travel: with peft's LoRA the adapters, a few megabytes. These begin with rank 0's
     values. Frozen ones are not compared: load the same model on all workers.
     """
 
-    def __init__(self, every: int = 100, **settings: Any) -> None:
+    def __init__(self, every: int | None = None, *, sync_every: int | None = None, **settings: Any) -> None:
         """`settings`: as of `kvstore.bindings.torch.LocalSteps`, such as `kvstore` and `compression_params`."""
-        self._every, self._settings = every, settings
+        self._every, self._settings = sync_interval(sync_every, every), settings
         self._local: Any = None
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
@@ -59,7 +60,7 @@ class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers
         if state.max_steps % self._every:
             _log.warning(
                 "each worker ends with %d steps of its own after the last round: let max_steps, now %d, be a multiple "
-                "of every, %d", state.max_steps % self._every, state.max_steps, self._every,
+                "of sync_every, %d", state.max_steps % self._every, state.max_steps, self._every,
             )  # fmt: skip
         trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
         self._local = LocalSteps(trained, self._every, **self._settings)

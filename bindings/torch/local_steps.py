@@ -20,10 +20,10 @@ log = logging.getLogger("kvstore")
 
 
 class LocalSteps:
-    """Lets workers train on their own and meet once in `every` steps (DiLoCo, arXiv 2311.08105)::
+    """Lets workers train on their own and meet once in `sync_every` steps (DiLoCo, arXiv 2311.08105)::
 
         inner = torch.optim.AdamW(model.parameters())
-        local = LocalSteps(model, every=100)
+        local = LocalSteps(model, sync_every=100)
         local.keep(inner)                                   # in snapshots, if the job takes any
         for images, labels in loader:                       # this worker's part of the data
             loss(model(images), labels).backward()
@@ -39,7 +39,7 @@ class LocalSteps:
     def __init__(
         self,
         model: Source,
-        every: int = 100,
+        every: int | None = None,
         kvstore: Store = "dist_sync",
         compression_params: Compression | None = AUTO,
         learning_rate: float | None = None,
@@ -47,6 +47,10 @@ class LocalSteps:
         delay: int = 0,
         fragments: int = 1,
         balance: bool = False,
+        *,
+        sync_every: int | None = None,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
     ) -> None:
         """Args:
             model: a module, or parameters with or without names. Those that need no gradient are not exchanged.
@@ -59,7 +63,7 @@ class LocalSteps:
         keys = BindingKeys(store)
         keys.claim_optimizer()
         self._local = ArrayLocalSteps(
-            store, self._tensors(), every,
+            store, self._tensors(), every, sync_every=sync_every, outer_lr=outer_lr, outer_momentum=outer_momentum,
             learning_rate=learning_rate, momentum=momentum, compression_params=compression_params,
             delay=delay, fragments=fragments, balance=balance,
         )  # fmt: skip

@@ -30,6 +30,8 @@ from kvstore.errors import ArrayError, ConfigError, KVStoreError
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
 from kvstore.optimizer.pace import Pace
+from kvstore.optimizer.rules import Decay
+from kvstore.optimizer.schedules import Rate
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 from kvstore.terms import Key
@@ -69,9 +71,9 @@ _LATEST: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
 
 
 class LocalSteps:
-    """Trains with one round of communication in `every` steps, for arrays of any library::
+    """Trains with one round of communication in `sync_every` steps, for arrays of any library::
 
-        local = kvstore.LocalSteps(kv, weights, every=100)
+        local = kvstore.LocalSteps(kv, weights, sync_every=100)
         weights = local.start
         for batch in data:                                  # this worker's part of it
             weights = update(weights, batch)                # any optimizer; never reset it
@@ -85,27 +87,31 @@ class LocalSteps:
         self,
         kv: KVStore,
         arrays: Mapping[Any, Any],
-        every: int = 100,
+        every: int | None = None,
         *,
-        learning_rate: float | None = None,
-        momentum: float | None = None,
+        sync_every: int | None = None,
+        outer_lr: float | None = None,
+        outer_momentum: float | None = None,
         compression_params: Mapping[str, Any] | None = AUTO,
         delay: int = 0,
         fragments: int = 1,
         balance: bool = False,
+        learning_rate: float | None = None,
+        momentum: float | None = None,
     ) -> None:
         """Args:
             kv: a synchronous store.
             arrays: names to floating-point arrays, nested if need be. They get rank 0's values; those of jax, which
                 nobody can write into, are left alone: go on from `start`.
-            every: steps from one round to the next, H in the paper: 20 to 500.
-            learning_rate: of the step on the servers; None: 0.7 with momentum, 1.0 without, which is plain averaging.
-            momentum: 0 to below 1; None: 0.9, but 0 where `every` is below 50 or the codec has a residual.
+            sync_every: steps from one round to the next, H in the paper: 20 to 500; None: 100.
+            outer_lr: of the outer optimizer; None: 0.7 with momentum, 1.0 without, which is plain averaging.
+            outer_momentum: 0 to below 1; None: 0.9, but 0 where `sync_every` is below 50 or the codec has a residual.
             compression_params: as `KVStore.set_gradient_compression`; None sends full precision.
             delay: steps after the beginning of a round until its result is waited for and taken up; below `every`.
             fragments: groups of arrays, each with rounds of its own, `every / fragments` steps apart.
             balance: slower workers make fewer steps to each round, so that nobody waits for them, and `steps` counts
                 those of the fastest: train `while local.steps < total`, since ranks call `step` unequally often.
+            every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:
             ConfigError: an asynchronous store, or one that has no sums.
@@ -118,7 +124,9 @@ class LocalSteps:
                 f"LocalSteps needs a store that sums over all workers in rounds, 'dist_sync', not {name!r}"
             )
         named = _checked(arrays)
-        every = convert_value(every, Annotated[int, Meta(ge=1)], "every", "LocalSteps")
+        every = sync_interval(sync_every, every)
+        learning_rate = _aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
+        momentum = _aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
         delay = convert_value(delay, Annotated[int, Meta(ge=0, lt=every)], "delay", "LocalSteps")
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
@@ -126,7 +134,7 @@ class LocalSteps:
         if learning_rate is None:
             learning_rate = 0.7 if momentum else 1.0
         self.kvstore = kv
-        self.every = every
+        self.sync_every = self.every = every
         self.delay = delay
         self.steps = 0
         """Steps that the training has behind it. A worker in the place of a lost one, and a job that was resumed,
@@ -281,6 +289,21 @@ class LocalSteps:
             else:
                 write_into(named[key], value, key)
         return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if renewed else arrays
+
+
+def sync_interval(sync_every: int | None, every: int | None) -> int:
+    """Return the number of steps between rounds, given by either name. Raises ParameterError."""
+    return _aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
+
+
+def _aliased(annotation: Any, **values: object) -> Any:
+    """Return the checked value of a parameter with two names, the standard one first; None if neither was given."""
+    given = [name for name, value in values.items() if value is not None]
+    if len(given) > 1:
+        name, alias = given
+        allowed = f"only one of {name!r} and its alias {alias!r}"
+        raise wrong_parameter("LocalSteps", alias, values[alias], allowed)
+    return convert_value(values[given[0]], annotation, given[0], "LocalSteps") if given else None
 
 
 def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:

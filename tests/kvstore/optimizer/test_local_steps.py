@@ -103,6 +103,24 @@ def test_raw_rounds_are_those_of_a_plain_loop(make_job: Any, settings: dict[str,
             np.testing.assert_allclose(weights[key], array, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.parametrize(
+    ("name", "alias", "value"),
+    [("sync_every", "every", 2), ("outer_lr", "learning_rate", 0.5), ("outer_momentum", "momentum", 0.5)],
+)
+def test_a_standard_name_and_its_alias_mean_the_same(name: str, alias: str, value: float) -> None:
+    def result(**settings: Any) -> list[float]:
+        weights = {"w": np.zeros(1, "f4")}
+        local = kvstore.LocalSteps(kvstore.create("local"), weights, compression_params=None, **settings)
+        for _ in range(200):
+            weights["w"] += 1
+            local.step(weights)
+        return [*weights["w"].tolist(), local.kvstore.round]
+
+    assert result(**{name: value}) == result(**{alias: value}) != result()
+    with pytest.raises(ParameterError, match=f"only one of '{name}' and its alias '{alias}'"):
+        result(**{name: value, alias: value})
+
+
 def test_two_bits_come_close(make_job: Any) -> None:
     results = make_job(2, 1).parallel(lambda store: trained(store, 6, learning_rate=0.7, momentum=0.5))
     assert 1e-4 < distance(results[0], plain_loop(2, 6, 0.7, 0.5)[0]) < 0.2
