@@ -8,9 +8,14 @@ socket), and nothing is ever compiled in the middle of a push.
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
 import importlib
+import logging
 import os
+import re
 import stat
+import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
@@ -28,7 +33,10 @@ ir: Any = importlib.import_module("llvmlite.ir")
 carray, float32, uint8, uint32, uint64 = _numba.carray, _numba.float32, _numba.uint8, _numba.uint32, _numba.uint64
 types = _numba.types
 intrinsic: Callable[[Callable[..., Any]], Any] = importlib.import_module("numba.extending").intrinsic
+_caching: Any = importlib.import_module("numba.core.caching")
 
+KERNELS = "kvstore.compression.kernels"  # the package whose functions and constants are compiled into each other
+_IMPORT = re.compile(r"^from ([\w.]+) import (\([^)]*|.*)", re.MULTILINE)
 AHEAD = 256  # how far loops prefetch, in elements of 4 bytes (16 to a cache line); found by measuring
 
 
@@ -49,17 +57,59 @@ def private_folder() -> Path | None:
     return folder if private else None
 
 
-class Cache(importlib.import_module("numba.core.caching").FunctionCache):  # type: ignore[misc]
-    """numba's disk cache of compiled functions, read without first loading all that compiling needs, as numba does.
+@functools.cache
+def fingerprint(module: str) -> str:
+    """A hash of the source of a module and of all modules of `KERNELS` that it imports, directly or not."""
+    sources: dict[str, str] = {}
+    pending = [module]
+    while pending:
+        name = pending.pop()
+        if name in sources or name not in sys.modules:
+            continue
+        read_source = getattr(sys.modules[name].__loader__, "get_source", lambda name: None)
+        sources[name] = read_source(name) or ""
+        for origin, imported in _IMPORT.findall(sources[name]):
+            if origin.startswith(KERNELS):
+                pending += [origin, *(f"{origin}.{word}" for word in re.findall(r"\w+", imported))]
+    return hashlib.sha256(repr(sorted(sources.items())).encode()).hexdigest()[:16]
 
-    This saves two thirds of a second in each process that compresses.
+
+@functools.cache
+def _warn_once(folder: str, reason: str) -> None:
+    text = "cannot use the cache of compiled kernels in %s (%s), so each start compiles them; NUMBA_CACHE_DIR moves it"
+    logging.getLogger("kvstore").warning(text, folder, reason)
+
+
+class Cache(_caching.FunctionCache):  # type: ignore[misc]
+    """numba's disk cache of compiled functions, with three changes.
+
+    - File names contain the `fingerprint`. numba checks only a function's own file, though it compiles in functions
+      and constants of others.
+    - A cache that cannot be read or written, as on a full disk, costs a compilation and raises nothing.
+    - It is read without first loading all that compiling needs, which saves two thirds of a second in each process.
     """
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        super().__init__(function)
+        name = f"{self._impl.filename_base}.{fingerprint(function.__module__)}"
+        self._cache_file = _caching.IndexDataCacheFile(self.cache_path, name, self._impl.locator.get_source_stamp())
 
     def load_overload(self, signature: Any, target: Any) -> Any:
         """Return the compiled function for these types; None if there is no file of it."""
         importlib.import_module("numba.core.runtime").rtsys.initialize(target)  # to which compiled functions refer
         load: Any = getattr(self, "_load_overload", super().load_overload)  # another release may have no such name
-        return load(signature, target)
+        try:
+            return load(signature, target)
+        except Exception as error:  # a damaged file can raise anything
+            _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
+            return None
+
+    def save_overload(self, signature: Any, compiled: Any) -> None:
+        """Store a compiled function, if possible."""
+        try:
+            super().save_overload(signature, compiled)
+        except Exception as error:
+            _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
 
 
 def jit(function: Callable[..., Any]) -> Any:
