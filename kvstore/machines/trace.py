@@ -16,7 +16,6 @@ Times are those of the machines' clocks, on which Perfetto shows all processes t
 
 from __future__ import annotations
 
-import fcntl
 import gzip
 import logging
 import time
@@ -161,6 +160,8 @@ class _File(msgspec.Struct):
 
 def add_to_file(path: Path, job: str, events: Sequence[Mapping[str, Any]]) -> None:
     """Append events to those of the job's other processes, under a file lock. A file of another job is replaced."""
+    import fcntl  # Windows has none, and imports this file for the DDP hook
+
     opened: Callable[..., Any] = partial(gzip.open, compresslevel=5) if path.suffix == ".gz" else open
     trace = _File([], {"job": job})
     with path.open("ab") as lock:

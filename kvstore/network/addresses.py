@@ -8,7 +8,6 @@ the host, network namespace and user for which the path is good.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import functools
 import ipaddress
 import os
@@ -249,6 +248,8 @@ _IF_INET6 = Path("/proc/net/if_inet6")
 
 def interfaces() -> dict[str, list[str]]:
     """Return interface name -> its addresses as text, IPv4 before IPv6, scoped link-local ones last."""
+    import fcntl  # Windows has none, and imports this file for the DDP hook
+
     by_name: dict[str, list[str]] = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():

@@ -30,3 +30,10 @@ def test_exports() -> None:
 
     assert all(callable(getattr(binding, name)) for name in binding.__all__)
     assert len(binding.__all__) == 9
+
+
+def test_imports_without_the_modules_that_windows_lacks() -> None:
+    pytest.importorskip("torch", reason="PyTorch is not installed")
+    hidden = "import sys, torch; sys.modules.update(dict.fromkeys(['fcntl', 'resource', 'pwd', 'termios']))\n"
+    done = run(f"{hidden}from kvstore.bindings.torch import codec_hook", ROOT)
+    assert done.returncode == 0, done.stderr
