@@ -11,7 +11,7 @@ from weakref import WeakMethod
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.bindings.torch.store import BindingKeys, skips_step
 from kvstore.errors import ConfigError, NonFiniteError
-from kvstore.machines.handle import Handle
+from kvstore.machines.handle import Handle, without_frames
 from kvstore.machines.interrupts import held
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -220,12 +220,13 @@ def _error_of(handle: Handle) -> Exception | None:
     try:
         handle.wait()
     except Exception as error:  # includes failures to write the sums; raised later, once all exchanges have ended
-        return error
+        return error.with_traceback(None)
     return None
 
 
-def _explained(error: Exception) -> Exception:
+def _explained(error: Exception) -> BaseException:
+    """Return a new error to raise: one that a local variable holds would form a cycle with its traceback."""
     if not isinstance(error, NonFiniteError):
-        return error
+        return without_frames(error)
     text = f"{error}. With a GradScaler: DistributedOptimizer(..., scaler=scaler), and all ranks skip the step"
     return NonFiniteError(text, **error.facts)

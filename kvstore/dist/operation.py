@@ -57,8 +57,9 @@ class Operation:
     def fail(self, error: KVStoreError) -> None:
         """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""
         if not self.done:
-            self.done, self.error = True, error
+            self.done, self.error = True, error.fresh()
             self.failed(error)
+            self._release_call()
             self.handle.fail(error)
 
     def part_done(self) -> None:
@@ -66,9 +67,18 @@ class Operation:
         if self.parts <= 0 and not self.done:
             self.done = True
             try:
-                self.handle.resolve(self.finish())
+                result = self.finish()
             except Exception as error:  # of writing into the caller's arrays: it surfaces where the caller waits
+                self._release_call()
                 self.handle.fail(error)
+            else:
+                self._release_call()
+                self.handle.resolve(result)
+
+    def _release_call(self) -> None:
+        """Drop what refers to the caller's arrays, and the handle's reference to this operation, which is a cycle."""
+        self.finish = lambda: None
+        self.handle.interrupted = None
 
     def release(self, *parts: Part) -> None:
         """Give back the room that pushes took: the server has them, or they will never be sent."""

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from typing import Any
@@ -13,7 +15,11 @@ from kvstore.machines.interrupts import interruptible
 
 
 class Handle:
-    """One asynchronous call. Made by a store, which calls `resolve` or `fail` once; safe to wait for in any thread."""
+    """One asynchronous call. Made by a store, which calls `resolve` or `fail` once; safe to wait for in any thread.
+
+    A finished handle keeps only its result or a copy of its error. It is in no reference cycle, so the arrays of its
+    call are freed at once, without the garbage collector.
+    """
 
     def __init__(self, what: str) -> None:
         """`what`: the call as it should read in messages, for example "pull of 'w'"."""
@@ -57,13 +63,13 @@ class Handle:
         if not self.done():
             raise OperationTimeoutError(f"{self.what} was not done within {timeout} s; it goes on: wait again")
         if (error := self._future.exception()) is not None:
-            raise error.fresh() if isinstance(error, KVStoreError) else error
+            raise without_frames(error)
         return self._future.result()
 
     def give_up(self) -> None:
         """Abandon the call, and return once it can no longer write to the caller's arrays."""
-        if self.interrupted is not None:
-            self.interrupted()
+        if (interrupted := self.interrupted) is not None:
+            interrupted()
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until the call has ended, successfully or not; return whether it has."""
@@ -74,7 +80,7 @@ class Handle:
     def fail(self, error: BaseException) -> None:
         """End the call with an error, unless it has ended."""
         with contextlib.suppress(InvalidStateError):
-            self._future.set_exception(error)
+            self._future.set_exception(without_frames(error))
 
     def add_done_callback(self, callback: Callable[[Handle], object]) -> None:
         """Call `callback(handle)` once the call has ended: in the store's own thread, or here and now if it has.
@@ -82,7 +88,33 @@ class Handle:
         It has to be quick and must not wait for the store, whose thread does nothing else meanwhile. What it raises is
         logged.
         """
-        self._future.add_done_callback(lambda _: callback(self))
+        pending = [(callback, self)]  # a future keeps its callbacks after it has called them
+
+        def call_once(_: object) -> None:
+            function, handle = pending.pop()
+            function(handle)
+
+        self._future.add_done_callback(call_once)
+
+
+def without_frames(error: BaseException) -> BaseException:
+    """Return a copy of an error that refers to no stack frame. The traceback of a foreign error becomes a note.
+
+    Frames refer to their local variables: the arrays of the call, and the handle that holds the error.
+    """
+    if isinstance(error, KVStoreError):
+        return error.fresh()
+    try:
+        bare = copy.copy(error)
+    except Exception:  # its constructor takes other arguments than its `args`
+        bare = type(error).__new__(type(error))
+        vars(bare).update(vars(error))
+    bare.args = error.args
+    if hasattr(error, "__notes__"):
+        bare.__notes__ = list(error.__notes__)
+    if error.__traceback__ is not None:
+        bare.add_note("The asynchronous call failed here:\n" + "".join(traceback.format_exception(error)).rstrip())
+    return bare
 
 
 def done_at_once(what: str, call: Callable[[], Any]) -> Handle:

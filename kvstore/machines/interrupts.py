@@ -45,7 +45,13 @@ class _Held:
         _holds.clear()
         signal(SIGINT, self.handler)
         if self.error is not None:
-            raise self.error
+            raise self.take_error()
+
+    def take_error(self) -> BaseException:
+        """Return the deferred error and forget it: kept here, it would form a cycle with its traceback."""
+        error, self.error = self.error, None
+        assert error is not None
+        return error
 
 
 _holds: list[_Held] = []  # at most one: the main thread's outermost `held` block
@@ -70,8 +76,7 @@ def interruptible() -> Iterator[None]:
     try:
         hold.waiting = True
         if hold.error is not None:
-            error, hold.error = hold.error, None
-            raise error
+            raise hold.take_error()
         yield
     finally:
         hold.waiting = within

@@ -191,7 +191,7 @@ class Shard:
         if error is None and not done:
             error = self._updates.why_never(stored, chunk)
         if error is not None:
-            raise error
+            raise error.fresh()
         if not done or self._updates.behind(stored, chunk, rank):
             return partial(self._late_pull, message, entry)
         chunk.seen[rank] = chunk.step
@@ -242,7 +242,7 @@ class Shard:
         # A chunk of a still older epoch is left over: in between the key had a shape with no such chunk here.
         if stored and chunk and stored.sync and chunk.epoch == entry.epoch - 1 and chunk.round < entry.round:
             if (error := self._updates.why_never(stored, chunk)) is not None:
-                raise error
+                raise error.fresh()
             return False
         if stored is not None and entry.epoch < stored.latest_epoch:
             return True  # overtaken by a later assignment of the key
@@ -346,7 +346,7 @@ class Shard:
             ]
             for stored, chunk in earlier:
                 if error := self._updates.why_never(stored, chunk):
-                    raise error
+                    raise error.fresh()
             if earlier:
                 text = "set_optimizer: earlier rounds of rank 0 did not complete"
                 return lambda: OperationTimeoutError(text, rank=0)

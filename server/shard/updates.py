@@ -89,7 +89,7 @@ class Updates:
             if refused is None:
                 self._take(stored, chunk, rank, entry, frame)
         except KVStoreError as error:
-            refused = error
+            refused = error.fresh()  # it is kept, and its traceback would keep the message
             raise
         finally:
             if refused is not None:

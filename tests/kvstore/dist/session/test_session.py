@@ -277,9 +277,9 @@ def test_lost_server_ends_what_waits_for_it_now_and_later() -> None:
     harness.session.fail_server(0, LOST)
     check(harness.session)
     for name in ("push 0", "both", "behind", "ask 0"):
-        assert harness.error(name) is LOST, name
+        assert repr(harness.error(name)) == repr(LOST), name
     assert harness.submit("late", push("a", 3), pull("a", 3)) == []
-    assert harness.error("late") is LOST
+    assert repr(harness.error("late")) == repr(LOST)
     assert harness.released == [8, 8, 8]
     assert not harness.operations["push 1"].done
     harness.receive("server-1", Ack(sequences=[5]))
