@@ -1,11 +1,14 @@
-"""Finds out which tests are quick, so that nobody has to mark them: those that `scripts/test` runs without `--all`."""
+"""Seeds the tests, and marks as quick those that `scripts/test` runs without `--all`."""
 
 from __future__ import annotations
 
 import gc
 import json
 import os
+import random
 import re
+import secrets
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
@@ -15,9 +18,10 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
+import numpy as np
 import pytest
 
-from tests.preloaded import python
+from tests.preloaded import SEED, python
 
 REAL = frozenset(("subprocess", "multiprocessing", "zmq", "ZmqTransport", "launch", "torch"))
 """Modules, classes and functions that only a test with processes, sockets or PyTorch uses."""
@@ -31,12 +35,37 @@ MANY_SEEDS = 2
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Start what `preloaded` is for, once for all processes of xdist, which inherit the variable."""
+    """Choose the seed and start what `preloaded` is for, once for all processes of xdist, which inherit variables."""
     if "PYTEST_XDIST_WORKER" not in os.environ:
+        os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
         stack = ExitStack()
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ[PRELOADED] = json.dumps(stack.enter_context(python(Path(folder))))
+    if getattr(config.option, "hypothesis_seed", "") is None:
+        config.option.hypothesis_seed = os.environ[SEED]
+
+
+def choose_seed(given: str) -> int:
+    if given == "random":
+        return secrets.randbits(32)
+    if given and not (given.isdecimal() and int(given) < 2**32):
+        raise pytest.UsageError(f"KVSTORE_TEST_SEED: got {given!r}; allowed: 'random' or an integer in [0, 2**32)")
+    return int(given or 0)
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    if seed := int(os.environ[SEED]):
+        terminalreporter.write_line(f"KVSTORE_TEST_SEED={seed} repeats this run")
+
+
+@pytest.fixture(autouse=True)
+def _seed_global_generators(request: pytest.FixtureRequest) -> None:
+    """Give each test the same random numbers whichever tests ran before it."""
+    random.seed(f"{os.environ[SEED]} {request.node.nodeid}")
+    np.random.seed(random.getrandbits(32))
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(int(os.environ[SEED]))
 
 
 @pytest.fixture(scope="session")

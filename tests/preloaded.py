@@ -22,6 +22,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+SEED = "GRADKV_TEST_SEED"
+"""The variable by which tests/conftest.py passes the run's seed to other processes."""
+
 
 @contextmanager
 def python(folder: Path) -> Iterator[list[str]]:
@@ -125,9 +128,15 @@ def run(arguments: list[str]) -> Any:
 
 
 def _run(arguments: list[str]) -> Any:
-    import numpy as np
+    import random
 
-    np.random.seed()  # else all would draw alike
+    import numpy as np
+    import torch
+
+    seed, rank = int(os.environ.get(SEED, 0)), os.environ.get("DMLC_WORKER_ID") or os.environ.get("RANK")
+    random.seed(f"{seed} {rank}")
+    np.random.seed(random.getrandbits(32))
+    torch.default_generator.manual_seed(seed)
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         return runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)

@@ -1,11 +1,10 @@
-"""Shared by the tests of this folder: the twins of the kernels, the CUDA text run on the host, a printed seed."""
+"""Shared by the tests of this folder: the twins of the kernels, the CUDA text run on the host, random numbers."""
 
 from __future__ import annotations
 
 import ctypes
 import importlib.util
 import os
-import secrets
 import shutil
 import subprocess
 import sys
@@ -21,6 +20,7 @@ from numpy.typing import NDArray
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.kernels import choose as kernels
 from kvstore.compression.kernels import cuda as cuda_text
+from tests.preloaded import SEED
 
 SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"
 TWINS = [
@@ -32,10 +32,8 @@ TWINS = [
 
 @pytest.fixture
 def rng() -> np.random.Generator:
-    """Random numbers of a seed that is printed with a failure; KVSTORE_TEST_SEED repeats one."""
-    seed = int(os.environ.get("KVSTORE_TEST_SEED") or secrets.randbits(32))
-    print(f"KVSTORE_TEST_SEED={seed}")  # noqa: T201
-    return np.random.default_rng(seed)
+    """Random numbers from the run's seed, which KVSTORE_TEST_SEED sets."""
+    return np.random.default_rng(int(os.environ[SEED]))
 
 
 @pytest.fixture(scope="session")

@@ -57,6 +57,7 @@ def best_threshold(values: Floats) -> float:
 
     An element v is sent if |v| >= t / 2, which reduces the squared error by t (2 |v| - t). Magnitudes are first summed
     per exponent. For thousands of elements these sums are exact, so the result does not depend on their order.
+    t is at least 2**-125, so that t / 2 is a normal number.
     """
     magnitudes = np.abs(values)
     exponents = (magnitudes.view(np.uint32) >> np.uint32(23)).astype(np.intp)

@@ -20,6 +20,8 @@ from kvstore.compression.kernels.reference.twobit import MOST_SUMMED, packed_siz
 from kvstore.errors import ArrayError, ConfigError
 
 LENGTHS = [*range(71), 511, 512, 513, 1000, 16384 + 17, 262144]
+THRESHOLDS = [0.0, *(2.0**exponent for exponent in range(-125, 128))]
+"""All that `best_threshold` chooses from."""
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "2bit" / "mxnet-1.9.1"
 
 
@@ -66,11 +68,16 @@ def test_best_threshold_leaves_least_and_is_alike(rng: np.random.Generator) -> N
             found = reference.best_threshold(values)
             assert twobit_numba.best_threshold(values) == found
             assert reference.best_threshold(rng.permutation(values)) == found
-            assert unsent(values, found) <= min(unsent(values, found * factor) for factor in (0.25, 0.5, 2, 4)) * (
-                1 + 1e-9
-            )
+            assert unsent(values, found) <= min(unsent(values, other) for other in THRESHOLDS) * (1 + 1e-9)
     for nothing in (np.zeros(9, np.float32), np.full(9, 1e-40, np.float32), np.zeros(0, np.float32)):
         assert twobit_numba.best_threshold(nothing) == reference.best_threshold(nothing) == 0
+
+
+def test_best_threshold_is_never_below_the_smallest() -> None:
+    """Half of a threshold has to be a normal number, although 2**-126 would leave less of this value."""
+    values = np.array([1.6020722e-38], np.float32)  # drawn by KVSTORE_TEST_SEED=853948157
+    best = min(THRESHOLDS, key=lambda threshold: unsent(values, threshold))
+    assert twobit_numba.best_threshold(values) == reference.best_threshold(values) == best == 2.0**-125
 
 
 def unsent(values: NDArray[np.float32], threshold: float) -> float:

@@ -98,7 +98,7 @@ def test_sink_gives_up_when_interrupted() -> None:
 
 def test_sink_waits_for_a_slow_reader() -> None:
     reading, writing = os.pipe()
-    sink, data = Sink(writing), os.urandom(1 << 20)
+    sink, data = Sink(writing), random.randbytes(1 << 20)
 
     def write() -> None:
         sink.write(data)

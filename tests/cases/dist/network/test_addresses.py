@@ -43,7 +43,7 @@ def train() -> Any:
 def free_ports(count: int) -> range:
     """Ports in a row that are free, below those that systems give away themselves."""
     for _ in range(100):
-        first = random.randrange(20_000, 30_000)
+        first = random.SystemRandom().randrange(20_000, 30_000)  # unseeded: two runs at once must differ
         ports = range(first, first + count)
         with contextlib.suppress(OSError), contextlib.ExitStack() as taken:
             for port in ports:
