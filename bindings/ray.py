@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvstore.errors import JoinError
+from kvstore.launchers.machine import this_machine
 from kvstore.launchers.services import Services
 
 try:
@@ -65,7 +66,7 @@ class Job:
             JoinError: the scheduler did not start.
         """
         try:
-            os.environ.update(ray.get(self._services.enter.remote(rank), timeout=PATIENCE))
+            os.environ.update(ray.get(self._services.enter.remote(rank, this_machine()), timeout=PATIENCE))
         except GetTimeoutError as error:
             raise JoinError(
                 f"Ray has not started the actor of the scheduler within {PATIENCE:g} s", rank=rank

@@ -3,8 +3,8 @@
 #   kubectl create secret generic gradkv --from-literal=secret=$(openssl rand -hex 32)
 #   kubectl apply -f deploy/jobset.yaml
 #
-# For more machines change parallelism, completions and PET_NNODES; for several workers on each, PET_NPROC_PER_NODE. When
-# a pod fails, all begin anew, three times at most.
+# For more machines change parallelism, completions and PET_NNODES; for several workers on each, PET_NPROC_PER_NODE and
+# nvidia.com/gpu. Without GPUs, delete `resources`. When a pod fails, all restart, three times at most.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:
@@ -29,6 +29,8 @@ spec:
                 - name: node
                   image: gradkv
                   command: [torchrun, local_steps.py]
+                  resources:
+                    limits: {nvidia.com/gpu: "1"}
                   env:
                     - {name: PET_NNODES, value: "2"}
                     - {name: PET_NPROC_PER_NODE, value: "1"}

@@ -3,6 +3,7 @@
 #   kubectl apply -f deploy/kubeflow.yaml
 #
 # and users name it: runtimeRef: {name: gradkv}, trainer: {numNodes: 8, command: [torchrun, train.py]}
+# Each node has one GPU, unless the TrainJob sets resourcesPerNode.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: ClusterTrainingRuntime
 metadata:
@@ -32,6 +33,8 @@ spec:
                     - name: node
                       image: gradkv
                       command: [torchrun, local_steps.py]
+                      resources:
+                        limits: {nvidia.com/gpu: "1"}
                       env:
                         - {name: PET_NNODES, value: "2"}
                         - {name: PET_NPROC_PER_NODE, value: "1"}

@@ -1,16 +1,17 @@
 #!/bin/bash
-# Trains on two machines with four workers each; every machine has the same folders and the same Python:
+# Trains on two machines with four workers and four GPUs each; every machine has the same folders and the same Python:
 #
 #   sbatch deploy/slurm.sbatch train.py --epochs 3
 #
 # Options of sbatch win over the lines below: sbatch --nodes 8 deploy/slurm.sbatch train.py
+# Each worker chooses its GPU: torch.cuda.set_device(kv.local_rank). On a cluster without GPUs, delete --gpus-per-node.
 
 #SBATCH --job-name=gradkv
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=4
 #SBATCH --cpus-per-task=8
 #SBATCH --time=24:00:00
-##SBATCH --gpus-per-task=1
+#SBATCH --gpus-per-node=4
 
 export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
 

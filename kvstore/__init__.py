@@ -17,7 +17,7 @@ import importlib
 import os
 from collections.abc import Iterator
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 from weakref import WeakValueDictionary
 
 from kvstore.config import ENVIRONMENT, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config, set_log_level
@@ -93,6 +93,7 @@ StoreName: TypeAlias = Literal[
     "local_update_cpu", "local_allreduce_cpu", "local_allreduce_device",
 ]  # fmt: skip
 """What editors offer for `create`; any other text is checked when it runs."""
+_Store = TypeVar("_Store", bound=BaseStore)
 _JOINED: WeakValueDictionary[str, KVStore] = WeakValueDictionary()
 
 
@@ -137,11 +138,22 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
             raise ParameterError("a 'dist_gossip' store always averages: leave average out", parameter="average")
         chosen = read_gossip_settings(**{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()})
         with _job(settings, REQUIRED_FOR_GOSSIP) as config:
-            return GossipStore(config, chosen)
+            return _placed(GossipStore(config, chosen), config)
     from kvstore.dist.store import DistStore
 
     with _job(settings, REQUIRED) as config:
-        store = _JOINED[name] = DistStore(name, config, average)
+        store = _JOINED[name] = _placed(DistStore(name, config, average), config)
+    return store
+
+
+def _placed(store: _Store, config: Config) -> _Store:
+    """Give the store its local rank: from our launchers, else from another launcher, else by deduction."""
+    from kvstore.launchers.place import foreign_local_rank
+    from kvstore.network.addresses import is_loopback
+
+    on_one_machine = is_loopback(config.root_uri) or store.num_workers == 1
+    known = config.local_rank, foreign_local_rank(os.environ), store.rank if on_one_machine else None
+    store._local_rank = next((number for number in known if number is not None), None)
     return store
 
 

@@ -45,6 +45,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     interface, node_host: the network interface, or the address, by which others reach this process.
     bind_host, port: where a server listens: an address, and a port or a range such as 9100-9110.
     worker_id, server_id: the rank that this process asks for.
+    local_rank: a worker's number among those of its machine; launchers set it.
     job: a name for the job; random by default.
     transport: between processes of one host; `auto` takes ipc there.
     insecure: accept connections from other machines without a secret, so that anyone can connect.
@@ -83,6 +84,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     port: str = ""
     worker_id: Annotated[int, msgspec.Meta(ge=0)] | None = None
     server_id: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    local_rank: Annotated[int, msgspec.Meta(ge=0)] | None = None
     job: str = ""
     transport: TransportName = TransportName.AUTO
     insecure: bool = False

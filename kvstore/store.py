@@ -28,7 +28,7 @@ from os import PathLike
 from types import FunctionType, MappingProxyType
 from typing import TYPE_CHECKING, Any, Self, SupportsFloat, TypeAlias
 
-from kvstore.errors import ClosedError, NotSupportedError, public
+from kvstore.errors import ClosedError, ConfigError, NotSupportedError, public
 from kvstore.machines.handle import Handle, done_at_once
 from kvstore.parameters import wrong_parameter
 from kvstore.terms import Key, Role
@@ -66,6 +66,20 @@ class BaseStore(ABC):
     @abstractmethod
     def rank(self) -> int:
         """This worker's number, 0 to num_workers - 1."""
+
+    _local_rank: int | None = 0
+
+    @property
+    def local_rank(self) -> int:
+        """This worker's number among those of its machine, by which it chooses its GPU; 0 on local stores.
+
+        Raises ConfigError: the worker was started by hand, perhaps beside others, without KVSTORE_LOCAL_RANK.
+        """
+        if self._local_rank is None:
+            raise ConfigError(
+                "no launcher gave this worker a local rank: set KVSTORE_LOCAL_RANK, from 0 on each machine"
+            )
+        return self._local_rank
 
     @property
     @abstractmethod

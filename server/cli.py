@@ -75,6 +75,10 @@ _TUNING = together(
     click.option("--timeout", metavar="SECONDS", help="Deadline of every operation [KVSTORE_TIMEOUT]."),
     click.option("--log", metavar="LEVEL", help=f"{', '.join(LEVELS)} [KVSTORE_LOG]."),
 )
+_GPUS = click.option(
+    "--gpus-per-worker", type=click.IntRange(0), default=0, metavar="N",
+    help="Each worker sees N GPUs of its own, as cuda:0 and up  [default: every worker sees all]",
+)  # fmt: skip
 
 
 @click.group(cls=Commands, invoke_without_command=True, context_settings=SETTINGS)
@@ -156,6 +160,7 @@ def server(imports: tuple[str, ...], **settings: Any) -> int:
     "--elsewhere", type=click.IntRange(0), default=0, metavar="N",
     help="How many of them are started on other machines, by the command `join` that is printed.",
 )  # fmt: skip
+@_GPUS
 @click.option("-s", "--servers", type=int, help="How many servers  [default: 1; a gossip job has none]")
 @click.option("--gossip", is_flag=True, help="The workers exchange models with each other: create('dist_gossip').")
 @click.option(
@@ -206,6 +211,7 @@ def launch(**options: Any) -> int:
     only if a process here fails for lack of it, or if no worker ends well.
     """
     from kvstore.network.addresses import outward_host
+    from kvstore.server.launch.gpus import Gpus, find_gpus
     from kvstore.server.launch.launcher import launch as run
     from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, variables
     from kvstore.server.observe.web import LOOPBACK, Address
@@ -229,8 +235,11 @@ def launch(**options: Any) -> int:
         grace=config.timeout if options["grace"] is None else options["grace"],
         notice=config.dead_after + 2 * config.heartbeat, prefixed=not options["no_prefix"],
     )  # fmt: skip
-    if threads := plan.remark(os.environ):
-        click.echo(remark(threads), err=True)
+    here, each = plan.workers - elsewhere, options["gpus_per_worker"]
+    gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
+    plan = replace(plan, gpus=gpus)
+    for text in filter(None, (plan.remark(os.environ), gpus.remark(here))):
+        click.echo(remark(text), err=True)
     with contextlib.ExitStack() as until_the_end:
         if options["page"] is not None:
             page = until_the_end.enter_context(Address.at(options["page"]))
@@ -245,9 +254,10 @@ def launch(**options: Any) -> int:
 
 
 @cli.command(context_settings=BEFORE_COMMAND)
+@_GPUS
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
-def join(token: str, command: tuple[str, ...]) -> int:
+def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     """Run COMMAND as a worker of a job on another machine.
 
     `kvstore-server launch --elsewhere N` prints the TOKEN there. With its --restarts, COMMAND is started again when it
@@ -282,9 +292,10 @@ def join(token: str, command: tuple[str, ...]) -> int:
     environment = {**MALLOC_ENVIRONMENT, **inherited, "DMLC_ROLE": "worker", **job}
     if re.search(r"kvstore[-.]server (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)
+    from kvstore.server.launch.gpus import find_gpus
     from kvstore.server.launch.join import join as run
 
-    return run(command, environment, port)
+    return run(command, environment, port, find_gpus(environment, gpus_per_worker))
 
 
 for _command in COMMANDS:

@@ -68,7 +68,7 @@ def launched_job(settings: Mapping[str, Any], *, gossip: bool = False) -> Iterat
     except BaseException:
         if beside is not None:
             beside.end(failed=True)
-        for name in (*SHARED, "worker_id"):
+        for name in (*SHARED, "worker_id", "local_rank"):
             os.environ.pop(ENVIRONMENT[name], None)
         os.environ.update(before)
         raise
@@ -80,12 +80,14 @@ def _join(place: Place, config: Config, beside: Beside | None, gossip: bool) -> 
     store = None if place.step else open_torch_store(seconds)  # only Slurm has a `step`
     job = find_job(store, seconds) if store and place.rank else describe_job(place, config, servers)
     job["secret"] = config.secret or job["secret"]
+    # Under `torchrun --virtual-local-rank` every worker has local rank 0. Rank 0 asks before the others know the job.
+    first = beside is not None and (not store or store.add(f"{_KEY}/{job['job']}/{place.host}", 1) == 1)
     if place.rank == 0 and beside is not None:
         job["root_port"] = beside.start_scheduler(job, gossip, seconds)
         if store:
             store.set(_KEY, json.dumps(job | {"secret": ""} if config.secret else job))  # anyone can read it there
-    os.environ.update(environment_of(**job, worker_id=place.rank))
-    if beside is not None:
+    os.environ.update(environment_of(**job, worker_id=place.rank, local_rank=place.local_rank))
+    if first and beside is not None:
         beside.start_servers(job, range(place.host, job["num_servers"], place.hosts))
 
 

@@ -14,6 +14,7 @@ _OF_SRUN = (
     "SLURM_STEP_NODELIST",
 )
 """The same facts in the same order. `sbatch` sets some of them too, but only `srun` sets SLURM_STEP_*."""
+_LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 
 
 class Place(NamedTuple):
@@ -51,6 +52,12 @@ def find_place(environment: Mapping[str, str]) -> Place | None:
         )
     run = (environment.get(f"SLURM_{name}", "0") for name in ("JOB_ID", "STEP_ID", "RESTART_COUNT"))
     return place._replace(root=first_host(place.root), step=".".join(run))
+
+
+def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
+    """Return the local rank that torchrun, mpirun or srun gave to a worker whose job was set up by hand, if any."""
+    names = (*_LOCAL_RANKS, "SLURM_LOCALID") if "SLURM_STEP_NODELIST" in environment else _LOCAL_RANKS
+    return next((int(environment[name]) for name in names if environment.get(name, "").isdecimal()), None)
 
 
 def first_host(hosts: str) -> str:

@@ -17,6 +17,7 @@ from kvstore.config import environment_of, read_config
 from kvstore.errors import KVStoreError
 from kvstore.launchers.beside import Beside, describe_job
 from kvstore.launchers.link import SchedulerLink
+from kvstore.launchers.machine import free_local_rank
 from kvstore.launchers.place import Place
 from kvstore.network.messages import Exited
 from kvstore.terms import Role
@@ -41,12 +42,13 @@ class Services:
         self._job["min_workers"] = self._config.min_workers or 1
         self._running: tuple[Beside, SchedulerLink] | None = None
         self._entered: set[int] = set()
+        self._places: dict[int, tuple[str, int]] = {}  # machine and local rank, by rank
         self._lock = threading.Lock()
         self._ended = threading.Event()
         threading.Thread(target=self._watch, name="kvstore-services", daemon=True).start()
 
-    def enter(self, rank: int) -> dict[str, str]:
-        """Return the environment variables for a worker. Any earlier worker of this rank is taken to have ended.
+    def enter(self, rank: int, machine: str = "") -> dict[str, str]:
+        """Return the variables for a worker on `machine`. Any earlier worker of this rank is taken to have ended.
 
         Raises JoinError: the scheduler did not start. CheckpointError: all snapshots of the job are damaged.
         """
@@ -58,7 +60,10 @@ class Services:
                 link.tell(Exited(role=Role.WORKER, rank=rank, code=1, replaced=True))
                 link.ask(ANSWER)  # else it might hear of the newcomer first
             self._entered.add(rank)
-            return environment_of(**self._job, worker_id=rank)
+            self._places.pop(rank, None)
+            local_rank = free_local_rank(number for where, number in self._places.values() if where == machine)
+            self._places[rank] = machine, local_rank
+            return environment_of(**self._job, worker_id=rank, local_rank=local_rank)
 
     def end(self) -> None:
         """End all, whether or not the job is over."""

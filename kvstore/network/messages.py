@@ -136,23 +136,25 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
 
 class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
     """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
-    once that has ended. `leaves`: the sender ends."""
+    once that has ended. `leaves`: the sender ends. `machine`: where it runs."""
 
     run: Count = 0
     code: int | None = None
     leaves: bool = False
+    machine: str = ""
 
 
 class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):
     """What `kvstore-server join` has to do. `text` is for people.
 
-    `run`: when this number changes, the worker is ended and, unless it is 0, another one is started, with this `rank`
-    and the setting `resume`; it has to be able to read `folder`. `signal`: for the worker, once.
+    `run`: when this number changes, the worker is ended and, unless it is 0, another one is started, with this `rank`,
+    `local_rank` and `resume`; it has to be able to read `folder`. `signal`: for the worker, once.
     `code`: no more orders follow. 0: the worker ends by itself; else it is ended, and this is the exit code.
     """
 
     run: Count = 0
     rank: Rank | None = None
+    local_rank: Count = 0
     resume: str = ""
     folder: str = ""
     signal: Count = 0

@@ -16,6 +16,7 @@ from msgspec import structs
 
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import ProtocolError
+from kvstore.launchers.machine import free_local_rank, this_machine
 from kvstore.network.addresses import bind_endpoints, split_tcp
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
@@ -36,7 +37,9 @@ class Guest:
     """
 
     orders: Orders
+    machine: str = ""
     rank: int | None = None
+    local_rank: int = 0
     ended: int = 0
     silence: float = 0.0
     was_cut_off: bool = False
@@ -45,7 +48,9 @@ class Guest:
 class Guests:
     """Who has which rank, and what each has to do. `by_node`: all guests, by their address."""
 
-    def __init__(self, dead_after: float) -> None:
+    def __init__(self, dead_after: float, machine: str | None = None) -> None:
+        """`machine`: the launcher's, whose own workers have the first local ranks there."""
+        self._machine = machine
         self.by_node: dict[str, Guest] = {}
         self._dead_after = dead_after
         self._plan: Plan | None = None  # of the job, while it takes workers
@@ -72,7 +77,7 @@ class Guests:
         resume = plan.env.get(ENVIRONMENT["resume"], "")
         guest.orders = Orders(
             run=next(self._runs), rank=guest.rank if guest.rank < plan.workers else None, resume=resume, text=text,
-            folder=plan.snapshots if guest.rank == 0 and (plan.restarts or resume) else "",
+            folder=plan.snapshots if guest.rank == 0 and (plan.restarts or resume) else "", local_rank=guest.local_rank,
         )  # fmt: skip
 
     def dismiss(self, guest: Guest, vacant: bool) -> None:
@@ -90,7 +95,7 @@ class Guests:
 
     def hear(self, node: str, message: Attend) -> Guest | None:
         """Take the message of a guest; return the guest if it is news that its worker has ended."""
-        guest = self.by_node.setdefault(node, Guest(Orders()))
+        guest = self.by_node.setdefault(node, Guest(Orders(), message.machine))
         guest.silence = 0.0
         if message.leaves:
             del self.by_node[node]
@@ -117,7 +122,9 @@ class Guests:
         if free:
             if silent := holders.get(free[0]):
                 silent.rank, silent.orders = None, guest.orders
-            guest.rank = free[0]
+            taken = [g.local_rank for g in self.by_node.values() if g.rank is not None and g.machine == guest.machine]
+            taken += range(plan.workers - plan.elsewhere) if guest.machine == self._machine else []
+            guest.rank, guest.local_rank = free[0], free_local_rank(taken)
             self.start(guest)
 
 
@@ -128,7 +135,7 @@ class Reception:
         """`config`: the scheduler's. Raises AddressError."""
         from kvstore.network.zmq import ZmqTransport
 
-        self.guests = Guests(config.dead_after)
+        self.guests = Guests(config.dead_after, this_machine())
         self._transport, self._wire = ZmqTransport(config, longest_frame=LONGEST_FRAME), Wire()
         beside = structs.replace(config, root_port=config.root_port and config.root_port + 1)
         self.port = int(split_tcp(self._transport.bind(bind_endpoints(beside)[0]))[1])

@@ -15,10 +15,12 @@ import click
 from kvstore.config import REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
+from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import join_tcp, scheduler_host
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.launcher import TICK, exit_code
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.process import STOPPED, caught_signals
@@ -28,18 +30,21 @@ LAUNCHER = "launcher"
 SILENT = 2.0  # seconds without an answer after which the launcher is probed
 
 
-def join(command: Sequence[str], environment: Mapping[str, str], port: int) -> int:
+def join(command: Sequence[str], environment: Mapping[str, str], port: int, gpus: Gpus | None = None) -> int:
     """Run a worker until its job is over; when this returns or raises, no process of it is left.
 
     `port`: of the launcher. Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this
     process, else the worker's. Raises JoinError: the launcher is gone. ConfigError: the worker cannot run here.
     """
-    with caught_signals() as caught, closing(_Join(command, environment, port, caught)) as guest:
+    with caught_signals() as caught, closing(_Join(command, environment, port, caught, gpus or Gpus())) as guest:
         return guest.run()
 
 
 class _Join:
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], port: int, signals: list[int]) -> None:
+    def __init__(
+        self, command: Sequence[str], environment: Mapping[str, str], port: int, signals: list[int], gpus: Gpus
+    ) -> None:
+        self.gpus, self.machine = gpus, this_machine()
         self.command, self.environment, self.signals = command, environment, signals
         self.config = read_config(environment, required=REQUIRED_FOR_GOSSIP)
         self.address = scheduler_host(self.config), port
@@ -87,7 +92,7 @@ class _Join:
 
     def _attend(self, leaves: bool = False) -> None:
         self.attended = time.monotonic()
-        message = Attend(run=self.orders.run, code=self._worker_code, leaves=leaves)
+        message = Attend(run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine)
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
     def _follow(self, orders: Orders) -> None:
@@ -136,7 +141,10 @@ class _Join:
                 f"this would be worker 0, which reads the job's snapshots, but {orders.folder} is not on this machine: "
                 "share that folder, or let the launcher run a worker itself, by a smaller --elsewhere"
             )
-        variables = {**environment_of(worker_id=orders.rank, resume=orders.resume), guard.GUEST_MARK: self.mark}
+        variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=orders.resume)
+        variables |= {**self.gpus.of_worker(orders.local_rank), guard.GUEST_MARK: self.mark}
+        if self.child is None and (text := self.gpus.remark(orders.local_rank + 1)):
+            _say(text)
         try:
             self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
         except (OSError, ValueError) as error:  # ValueError: a NUL in the orders

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
+from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.output import Process, counted
 from kvstore.server.launch.token import LAUNCHER_PORT, write_token
 from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
@@ -21,7 +22,7 @@ from kvstore.terms import Role
 JOIN_TIMEOUT = "900"
 """Seconds in which people start the workers elsewhere, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job")
-_OF_PROCESS = ("role", "worker_id", "server_id")
+_OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
 SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_PROCESS)))
 """Variables that the launcher sets itself."""
 THREADS = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS")
@@ -42,6 +43,7 @@ class Plan:
         `elsewhere`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
     host, port: where the scheduler listens; port 0 lets the system choose.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
+    gpus: those of this machine, and how many each worker gets.
     notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
     drain: seconds that servers and scheduler get to end by themselves after the last worker; longer than the scheduler
         waits for servers to leave.
@@ -66,6 +68,7 @@ class Plan:
     env: Mapping[str, str] = field(default_factory=dict)
     worker_env: Mapping[str, str] = field(default_factory=dict)
     server_env: Mapping[str, str] = field(default_factory=dict)
+    gpus: Gpus = field(default_factory=Gpus)
     grace: float = Config().timeout
     notice: float = 0.0
     drain: float = 8.0
@@ -132,7 +135,11 @@ class Plan:
     def environment(self, process: Process, root_port: int, inherited: Mapping[str, str]) -> dict[str, str]:
         """Environment of a process: the inherited one, less what another job left in it, plus the plan's and ours."""
         passed_on = {name: value for name, value in inherited.items() if name not in SET_BY_LAUNCHER}
-        extra = {Role.WORKER: self.worker_env, Role.SERVER: self.server_env}.get(process.role, {})
+        if process.role is Role.WORKER:
+            extra = {**self.worker_env, **environment_of(local_rank=process.rank)}
+            extra |= self.gpus.of_worker(process.rank) if self._here else {}
+        else:
+            extra = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
         job = environment_of(
             role=process.role, root_uri=self.host, root_port=root_port, num_workers=self.workers,
             num_servers=self.servers, job=self.job,
@@ -153,9 +160,10 @@ class Plan:
         """Return the command that starts a worker on another machine, and how long the job waits for it."""
         worker = self.environment(Process(Role.WORKER, 0), root_port, inherited) | {LAUNCHER_PORT: str(launcher_port)}
         seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.elsewhere, "worker")
+        option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"waiting up to {seconds} s for {others} from other machines. Start each there with\n"
-            f"  kvstore-server join {write_token(worker)} -- {shlex.join(self.command)}\n"
+            f"  kvstore-server join {option}{write_token(worker)} -- {shlex.join(self.command)}\n"
             "`kvstore-server status` in place of the program shows who is in"
         )
 

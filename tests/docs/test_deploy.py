@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -39,3 +40,11 @@ def test_they_are_short() -> None:
         "slurm.sbatch",
     ]
     assert all(len(path.read_text().splitlines()) < 100 for path in FILES)
+
+
+def test_there_is_a_gpu_for_each_worker() -> None:
+    (node,) = read("jobset.yaml")["spec"]["replicatedJobs"][0]["template"]["spec"]["template"]["spec"]["containers"]
+    workers = next(variable["value"] for variable in node["env"] if variable["name"] == "PET_NPROC_PER_NODE")
+    assert node["resources"]["limits"]["nvidia.com/gpu"] == workers
+    options = dict(re.findall(r"^#SBATCH --(.+)=(.+)", (ROOT / "deploy" / "slurm.sbatch").read_text(), re.MULTILINE))
+    assert options["gpus-per-node"] == options["ntasks-per-node"]

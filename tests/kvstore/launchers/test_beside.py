@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -29,6 +30,7 @@ def train():
         total = kv.pushpull("w", np.full(1000, 10.0 ** kv.rank, np.float32))
         names = "DMLC_NUM_SERVER", "KVSTORE_JOB", "KVSTORE_SECRET"
         said = [kv.rank, *np.unique(total).tolist(), *map(os.environ.get, names)]
+        assert kv.local_rank == int(os.environ.get("LOCAL_RANK", 0))
         os.write(1, f"told {json.dumps(said)}\\n".encode())  # at once, as others write there too
 """
 
@@ -106,9 +108,14 @@ class Store:
 
     def __init__(self, *jobs: dict[str, Any]) -> None:
         self.jobs = list(jobs)
+        self.counts: Counter[str] = Counter()
 
     def set(self, key: str, value: str) -> None:
         self.jobs = [json.loads(value)]
+
+    def add(self, key: str, amount: int) -> int:
+        self.counts[key] += amount
+        return self.counts[key]
 
     def get(self, key: str) -> bytes:
         return json.dumps(self.jobs.pop(0) if len(self.jobs) > 1 else self.jobs[0]).encode()
@@ -142,3 +149,18 @@ def test_a_secret_of_the_user_is_not_left_in_the_store(monkeypatch: pytest.Monke
                 found = {name: os.environ[name] for name in ("DMLC_WORKER_ID", "DMLC_PS_ROOT_PORT", "KVSTORE_SECRET")}
             assert [*found.values()] == [rank, str(port), "known to us alone"]
     assert store.jobs[0]["root_port"] == port and store.jobs[0]["secret"] == ""
+
+
+def test_one_server_a_machine_though_all_have_local_rank_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As under `torchrun --virtual-local-rank`."""
+    store, started = Store(), []
+    monkeypatch.setattr(beside, "open_torch_store", lambda seconds: store)
+    monkeypatch.setattr(beside.Beside, "start", lambda self, role, job: started.append(job["server_id"]))
+    with socket.create_server(("127.0.0.1", 0)) as scheduler:
+        monkeypatch.setattr(beside.Beside, "start_scheduler", lambda *_: scheduler.getsockname()[1])
+        for rank, host in ("00", "31", "10", "21"):
+            place = {"RANK": rank, "LOCAL_RANK": "0", "WORLD_SIZE": "4", "GROUP_RANK": host, "GROUP_WORLD_SIZE": "2"}
+            monkeypatch.setattr(os, "environ", {"TORCHELASTIC_RUN_ID": "x", "MASTER_ADDR": "127.0.0.1", **place})
+            with beside.launched_job({}):
+                pass
+    assert started == [0, 1]

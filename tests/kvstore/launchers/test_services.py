@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,3 +72,9 @@ def test_a_lost_server_lets_all_begin_anew_from_the_last_snapshot(services: Serv
         found = list(threads.map(train, [services] * 2, range(2), ["server"] * 2))
     for _, (replaces, first, value) in found:
         assert (replaces, first in (5, 10, 15), value) == (False, True, -60.0)
+
+
+def test_local_ranks_count_on_each_machine(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(services, "_running", (Mock(exit_codes=[None]), Mock()))
+    entries = [(0, "a"), (1, "a"), (0, "a"), (1, "b"), (0, "b")]
+    assert [services.enter(*entry)["KVSTORE_LOCAL_RANK"] for entry in entries] == ["0", "1", "0", "0", "1"]

@@ -36,7 +36,7 @@ Ran = list[tuple[tuple[str, ...], dict[str, str], int]]
 def ran(monkeypatch: pytest.MonkeyPatch) -> Ran:
     """What would have been run."""
     found: Ran = []
-    monkeypatch.setattr("kvstore.server.launch.join.join", lambda *arguments: found.append(arguments))
+    monkeypatch.setattr("kvstore.server.launch.join.join", lambda *arguments: found.append(arguments[:3]))
     return found
 
 

@@ -15,7 +15,7 @@ def arrived(nodes: str, plan: Plan = PLAN) -> Guests:
     guests = Guests(dead_after=10.0)
     guests.open(plan)
     for node in nodes:
-        guests.hear(node, Attend())
+        guests.hear(node, Attend(machine=node))
     return guests
 
 
@@ -81,3 +81,14 @@ def test_a_long_silence_is_remembered_until_the_worker_starts_again() -> None:
     assert guest is not None and (guest.was_cut_off, guests.by_node["b"].was_cut_off) == (True, False)
     guests.start(guest)
     assert not guest.was_cut_off
+
+
+def test_local_ranks_count_on_each_machine_and_a_replacement_gets_the_free_one() -> None:
+    guests = Guests(dead_after=10.0, machine="home")
+    guests.open(replace(PLAN, workers=6, elsewhere=4))
+    for node, machine in zip("abcd", ("far", "home", "far", "far"), strict=True):
+        guests.hear(node, Attend(machine=machine))
+    assert [(order.rank, order.local_rank) for order in orders(guests)] == [(2, 0), (3, 2), (4, 1), (5, 2)]
+    guests.dismiss(guests.by_node["c"], vacant=True)
+    guests.hear("e", Attend(machine="far"))
+    assert (orders(guests)[-1].rank, orders(guests)[-1].local_rank) == (4, 1)

@@ -109,7 +109,7 @@ def test_workers_elsewhere_belong_to_the_job_and_are_not_started_here() -> None:
     _, command, token, _, *program = shlex.split(second)
     assert (command, program) == ("join", [sys.executable, "-c", "pass"])
     local = read_config(made.environment(Process(Role.WORKER, 0), 4711, {}))
-    assert read_config(read_token(token)) == structs.replace(local, worker_id=None, job="")
+    assert read_config(read_token(token)) == structs.replace(local, worker_id=None, local_rank=None, job="")
     assert (local.num_workers, local.join_timeout, local.secret) == (3, 900.0, "known to the job alone")
     assert "up to 5 s" in made.invitation(4711, 4712, {"KVSTORE_JOIN_TIMEOUT": "5"})
 

@@ -1,0 +1,23 @@
+"""Numbers the workers of each machine from 0, for launchers whose workers come one by one: their local ranks."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+
+def this_machine() -> str:
+    """Return a name that all processes of this machine or container share. Cloned machines may share a host name."""
+    name = socket.gethostname()
+    with suppress(OSError):
+        name += " " + Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return name
+
+
+def free_local_rank(taken: Iterable[int]) -> int:
+    """Return the lowest local rank that is not taken, so that a replacement gets the GPU of the worker it replaces."""
+    used = set(taken)
+    return next(number for number in count() if number not in used)
