@@ -18,7 +18,7 @@ import logging
 from typing import Any
 
 from kvstore.errors import ConfigError
-from kvstore.optimizer.local_steps import sync_interval
+from kvstore.optimizer.outer import sync_interval
 
 try:
     from transformers import TrainerCallback

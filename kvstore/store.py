@@ -213,6 +213,9 @@ class KVStore(BaseStore):
         """Whether sums are divided by the number of contributing workers; given to `create`."""
         return self._average
 
+    def _restore_optimizer_settings(self) -> None:
+        """In a resumed job, replace the settings of the optimizer that was just set by those of the snapshot."""
+
     def _extrapolate(self, *keys: Key) -> None:
         """Mark keys whose sums a binding divides by `num_workers`. The binding calls this before their `init`.
 

@@ -255,6 +255,11 @@ class DistStore(KVStore):
             if self._resumption is not None:
                 self._resumption.set_optimizer(spec)
 
+    def _restore_optimizer_settings(self) -> None:
+        with self._opened():
+            if self._resumption is not None:
+                self._resumption.restore_optimizer_settings()
+
     def set_learning_rate(
         self, learning_rate: float | None = None, multipliers: Mapping[str, float] | None = None
     ) -> None:

@@ -24,11 +24,11 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from msgspec import Meta
 
-from kvstore.compression.policy import AUTO, CompressionPolicy
-from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.compression.policy import AUTO
 from kvstore.errors import ArrayError, ConfigError, KVStoreError
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
+from kvstore.optimizer.outer import DEFAULT, aliased, outer_optimizer, sync_interval
 from kvstore.optimizer.pace import Pace
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
@@ -50,8 +50,6 @@ from kvstore.values.keys import mirrored, single_values
 
 SPEEDS = "LocalSteps: speeds"
 """The key of `Pace.speeds`."""
-LONG = 50
-"""With at least this many steps between rounds, momentum on the servers helps; with fewer it hurts."""
 
 
 @dataclass
@@ -104,8 +102,10 @@ class LocalSteps:
             arrays: names to floating-point arrays, nested if need be. They get rank 0's values; those of jax, which
                 nobody can write into, are left alone: go on from `start`.
             sync_every: steps from one round to the next, H in the paper: 20 to 500; None: 100.
-            outer_lr: of the outer optimizer; None: 0.7 with momentum, 1.0 without, which is plain averaging.
-            outer_momentum: 0 to below 1; None: 0.9, but 0 where `sync_every` is below 50 or the codec has a residual.
+            outer_lr, outer_momentum: of the outer optimizer, SGD with Nesterov momentum. If neither is given, the rate
+                is 1 and the momentum rises from 0 to 0.5 over 16 rounds. If one is given, the other is DiLoCo's 0.7 or
+                0.9. Momentum defaults to 0 if `sync_every` is below 50 or the codec has a residual, and without
+                momentum the rate defaults to 1: the plain mean.
             compression_params: as `KVStore.set_gradient_compression`; None sends full precision.
             delay: steps after the beginning of a round until its result is waited for and taken up; below `every`.
             fragments: groups of arrays, each with rounds of its own, `every / fragments` steps apart.
@@ -125,21 +125,21 @@ class LocalSteps:
             )
         named = _checked(arrays)
         every = sync_interval(sync_every, every)
-        learning_rate = _aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
-        momentum = _aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
+        learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
+        momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
         delay = convert_value(delay, Annotated[int, Meta(ge=0, lt=every)], "delay", "LocalSteps")
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
-        momentum = _outer_momentum(momentum, every, compression_params)
-        if learning_rate is None:
-            learning_rate = 0.7 if momentum else 1.0
+        outer = outer_optimizer(learning_rate, momentum, every, compression_params)
         self.kvstore = kv
         self.sync_every = self.every = every
         self.delay = delay
         self.steps = 0
         """Steps that the training has behind it. A worker in the place of a lost one, and a job that was resumed,
         do not begin at 0: so train `while local.steps < total`."""
-        kv.set_optimizer("diloco", learning_rate=learning_rate, momentum=momentum)
+        kv.set_optimizer(outer)
+        if outer is DEFAULT:  # a resumed job keeps the settings it began with, whatever the default was then
+            kv._restore_optimizer_settings()
         self._token = _LATEST[kv] = object()
         if compression_params is not None:
             kv.set_gradient_compression(compression_params)
@@ -291,21 +291,6 @@ class LocalSteps:
         return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if renewed else arrays
 
 
-def sync_interval(sync_every: int | None, every: int | None) -> int:
-    """Return the number of steps between rounds, given by either name. Raises ParameterError."""
-    return _aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
-
-
-def _aliased(annotation: Any, **values: object) -> Any:
-    """Return the checked value of a parameter with two names, the standard one first; None if neither was given."""
-    given = [name for name, value in values.items() if value is not None]
-    if len(given) > 1:
-        name, alias = given
-        allowed = f"only one of {name!r} and its alias {alias!r}"
-        raise wrong_parameter("LocalSteps", alias, values[alias], allowed)
-    return convert_value(values[given[0]], annotation, given[0], "LocalSteps") if given else None
-
-
 def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
     """Return the arrays by name. Raises unless they are floating-point, and either writable or immutable by nature."""
     if not isinstance(arrays, Mapping) or not arrays:
@@ -319,23 +304,6 @@ def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
                 f"key {key!r} holds {template.dtype.name}: only floating-point arrays are trained", key=key
             )
     return named
-
-
-def _outer_momentum(momentum: float | None, every: int, compression_params: Mapping[str, Any] | None) -> float:
-    """Return the momentum of the servers. It must be 0 if a codec carries part of a push over to later rounds."""
-    for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
-        codec = make_codec(params)
-        if feedback_enabled(codec) or codec.accumulates or params.momentum > 0:
-            if not momentum:
-                return 0.0
-            allowed = (
-                "{'type': 'auto'} or another codec without a residual, or momentum=0: what this codec holds back comes "
-                "rounds later, and momentum on the servers multiplies it, which ruins the training"
-            )
-            raise wrong_parameter("LocalSteps", "compression_params", params.type, allowed)
-    if momentum is None:
-        return 0.9 if every >= LONG else 0.0
-    return momentum
 
 
 def _is_void(answer: Handle) -> bool:

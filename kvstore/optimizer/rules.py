@@ -134,10 +134,14 @@ class Nag(Sgd):
 
 
 class DilocoParams(MomentumParams, frozen=True, kw_only=True):
-    """The rate and momentum that the paper found best; `momentum` 0 keeps no state."""
+    """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
+
+    With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
+    """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.7
     momentum: Decay = 0.9
+    momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
 
 
 class Diloco(MomentumRule[DilocoParams]):
@@ -157,7 +161,9 @@ class Diloco(MomentumRule[DilocoParams]):
         if rates.wd:
             grad += value * number(rates.wd)
         if self.params.momentum:
-            factor, momentum = number(self.params.momentum), state["momentum"]
+            warmup = self.params.momentum_warmup
+            share = 1.0 if warmup is None else min(1.0, (rates.step - 1) / warmup)
+            factor, momentum = number(self.params.momentum * share * share), state["momentum"]
             momentum *= factor
             momentum += grad
             grad += momentum * factor

@@ -140,6 +140,16 @@ class Resumption:
             )  # fmt: skip
             self._settings.set_learning_rate(rate, saved.lr_mult)
 
+    def restore_optimizer_settings(self) -> None:
+        """Install the snapshot's optimizer in place of the script's, if it has the same rule. Call it before `init`."""
+        if self._optimizer is None or self._has_pushed or self._optimizer.spec.name != self._saved.optimizer_name:
+            return
+        saved = create_optimizer(msgspec.convert(self._saved.optimizer, OptimizerSpec))
+        if saved.spec != self._optimizer.spec:
+            log.warning("the optimizer keeps the settings that it has in %s: %s", self._name, saved.spec.params)
+            self._settings.restore_optimizer(saved.spec)
+            self._optimizer = saved
+
     def check_complete(self, pushed: Iterable[DistKey]) -> None:
         """Warn at the first push of what the script has not made, and at the second of residuals that were lost."""
         if self._why_no_file and any(key.round == 1 and unsent_arrays(key, False) for key in pushed):

@@ -20,7 +20,8 @@ from kvstore.errors import (
 from kvstore.local.store import LocalStore
 from kvstore.machines.handle import Handle
 from kvstore.values.dtypes import NDArray
-from tests.kvstore.conftest import make_job
+from kvstore.values.snapshot import latest_whole, resume_text
+from tests.kvstore.conftest import make_job, wait_for_snapshot
 
 __all__ = ["make_job"]
 
@@ -127,20 +128,43 @@ def test_two_bits_come_close(make_job: Any) -> None:
     assert distance(results[0], results[1]) == 0
 
 
-def test_defaults_follow_the_length_of_a_round() -> None:
-    for every, learning_rate, momentum in [(49, 1.0, 0.0), (50, 0.7, 0.9)]:
-        store = kvstore.create("device")
-        weights = {"w": np.ones(3, "f4")}
-        local = kvstore.LocalSteps(store, weights, every, compression_params=None)
-        values = [1.0]
-        speed = 0.0
-        for _ in range(2):
-            weights["w"] -= 0.5
-            for _ in range(every):
-                local.step(weights)
-            speed = momentum * speed + 0.5
-            values.append(values[-1] - learning_rate * (0.5 + momentum * speed))
-            np.testing.assert_allclose(weights["w"], values[-1], rtol=1e-6)
+@pytest.mark.parametrize(
+    ("settings", "lr", "momentum"),
+    [
+        ({"sync_every": 49}, 1.0, [0.0] * 20),
+        ({"sync_every": 50}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
+        ({"sync_every": 50, "learning_rate": 0.5}, 0.5, [0.9] * 3),
+        ({"sync_every": 49, "learning_rate": 0.5}, 0.5, [0.0] * 3),
+        ({"sync_every": 50, "momentum": 0.5}, 0.7, [0.5] * 3),
+        ({"sync_every": 50, "momentum": 0.0}, 1.0, [0.0] * 3),
+    ],
+)
+def test_outer_settings_that_are_left_out(settings, lr, momentum):
+    weights = {"w": np.ones(3, "f4")}
+    local = kvstore.LocalSteps(kvstore.create("device"), weights, compression_params=None, **settings)
+    expected, buffer = 1.0, 0.0
+    for factor in momentum:
+        weights["w"] -= 0.5
+        for _ in range(local.sync_every):
+            local.step(weights)
+        buffer = factor * buffer + 0.5
+        expected -= lr * (0.5 + factor * buffer)
+        np.testing.assert_allclose(weights["w"], expected, rtol=1e-5)
+
+
+def test_the_default_warms_up_identically_on_any_number_of_servers_and_across_a_snapshot(make_job, tmp_path):
+    def train(store):
+        weights = start()
+        local = kvstore.LocalSteps(store, weights, 50)
+        while local.steps < 300:
+            advance(weights, store.rank, local.steps)
+            local.step(weights)
+        wait_for_snapshot(store)
+        return weights["w"].tolist(), store.joined_at
+
+    (whole, _), _ = make_job(2, 1, chunk_elements=512, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train)
+    resumed = make_job(2, 3, chunk_elements=512, resume=resume_text(latest_whole(tmp_path)))
+    assert resumed.parallel(train) == [(whole, 3)] * 2
 
 
 @pytest.mark.parametrize("delay", [0, 4])
