@@ -30,7 +30,7 @@ def test_a_resumed_job_keeps_the_earlier_default(make_job, source):
         weights = {"w": np.zeros(3, "f4")}
         local = kvstore.LocalSteps(store, weights, 50, compression_params=None)
         if source == "checkpoint":
-            store.load(GOLDEN / "servers")
+            store.load(GOLDEN / "servers.ckpt")
             local.load_state_dict({"steps": 100, "sent": {}})
             store.pull(weights)
         assert local.steps == 100
