@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.compression.codec import Array, Codec, Context, Params, Payload, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
-from kvstore.compression.conversions import as_float32, norm
+from kvstore.compression.conversions import as_float32, norm, on_host
 from kvstore.terms import Key
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class SentWatch:
             share = push.clip if codec.masks_momentum else push.encoder.sent.latest
             least, most = codec.usual_shares
             self._looks[key] = 0 if least <= share <= most else self._looks[key] + 1
-            if self._looks[key] >= PATIENCE and (threshold := threshold_for(as_float32(push.flat))):
+            if self._looks[key] >= PATIENCE and (threshold := threshold_for(as_float32(on_host(push.flat)))):
                 unfit[codec.params].append((push, share, threshold))  # threshold 0 would mean a gradient of zeros
         for params, weighed in unfit.items():
             self._told.add(params)

@@ -131,7 +131,10 @@ class GradientExchange:
     def _wait(self) -> list[Exception]:
         """Return the errors of all exchanges, once no gradient is written any more."""
         handles = dict.fromkeys(handle for _, handle in self._sent.values() if handle is not None)
-        return [error for handle in handles if (error := _error_of(handle)) is not None]
+        try:
+            return [error for handle in handles if (error := _error_of(handle)) is not None]
+        finally:
+            self._note_versions({name: gradient for name, (gradient, _) in self._sent.items()})
 
     def _forget(self) -> None:
         self._passes_seen.clear()
@@ -150,15 +153,18 @@ class GradientExchange:
     def _check_unchanged(self) -> None:
         """Refuse gradients that the user changed in place. PyTorch counts such changes.
 
-        On devices it counts what the store writes too, and views share one count, so neither can be checked.
+        Views share one count, so they cannot be checked. On a device, what the store writes counts too. That happens
+        only in `_send` and `_wait`, which then call `_note_versions`.
         """
         for name, (gradient, version) in self._versions.items():
-            counted = gradient.device.type == "cpu" and not gradient._is_view()
-            if counted and gradient._version != version:
+            if gradient._version != version and not gradient._is_view():
                 raise ConfigError(
                     f"the gradient of parameter {name!r} was changed before it was the mean over the workers: call "
                     f"synchronize() of the DistributedOptimizer first, before clip_grad_norm_ for example"
                 )
+
+    def _note_versions(self, gradients: dict[str, Tensor]) -> None:
+        self._versions.update({name: (gradient, gradient._version) for name, gradient in gradients.items()})
 
     def _accumulated(self, name: str) -> None:
         with self._lock:
@@ -187,7 +193,7 @@ class GradientExchange:
             gradient.mul_(1 / self._scale)
         self._begun = True
         self._ready[name] = gradient
-        self._versions[name] = gradient, gradient._version
+        self._note_versions({name: gradient})
 
     def _take(self) -> dict[str, Tensor]:
         gradients, self._ready = self._ready, {}
@@ -202,12 +208,13 @@ class GradientExchange:
         with held():  # Ctrl-C may end a wait in the store, but must not come between sending and updating `_sent`
             try:
                 handle = self._keys.exchange_async(gradients, priority=priority)
-                handle.interrupted = None  # Ctrl-C must not cancel the exchange, since `finish` may wait for it again
+                handle.claim()  # only `finish` writes the means to a device, and after Ctrl-C it may wait again
             except Exception as error:
                 handle = Handle("exchange of gradients")
                 handle.fail(error)
             with self._lock:
                 self._sent.update({name: (gradient, handle) for name, gradient in gradients.items()})
+                self._note_versions(gradients)  # a local store has written the sums already
 
 
 def _call_if_alive(method: WeakMethod[Any], name: str, tensor: Tensor) -> None:

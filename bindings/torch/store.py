@@ -141,7 +141,7 @@ class BindingKeys:
         except KVStoreError as error:
             self._failure = self._failure if skips_step(error) else error
             raise
-        handle.add_done_callback(self._note_failure)
+        handle.observe(self._note_failure)
         return handle
 
     def leave_out(self, names: Sequence[str], reason: str) -> Handle:

@@ -42,6 +42,7 @@ from kvstore.machines.trace import ENCODE, Trace
 from kvstore.network.messages import PushEntry
 from kvstore.store import Keys
 from kvstore.terms import Failure
+from kvstore.values.arrays import steps_on
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import mirrored
 
@@ -73,7 +74,7 @@ def push_parts(
         for position, (key, prepared) in enumerate(pushes):
             key.counters.pushes += 1
             started = time.perf_counter()
-            for chunk in key.encoder.encode(prepared):
+            for chunk in steps_on(prepared.flat, key.encoder.encode(prepared)):
                 key.counters.encode_seconds += time.perf_counter() - started
                 if trace is not None:
                     trace.add(ENCODE, key.key, key.round, started)

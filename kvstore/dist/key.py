@@ -13,16 +13,16 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
-from kvstore.compression.codec import Context, Payload
+from kvstore.compression.codec import Context, Params, Payload
 from kvstore.compression.copies import add_difference
-from kvstore.compression.encoder import KeyEncoder
+from kvstore.compression.encoder import KeyEncoder, Prepared
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
 from kvstore.network.messages import ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key, OnStale
-from kvstore.values.arrays import Template, flattened, like, memory_of, sum_in_order, write_into
+from kvstore.values.arrays import Template, current, describe, flattened, like, memory_of, sum_in_order, write_into
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType, NDArray
@@ -158,8 +158,13 @@ class DistKey:
         flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
         if len(flats) == 1:
             return flats[0]
-        with np.errstate(over="ignore"):  # half precision overflows here as it would on one device
+        with current(flats[0]), np.errstate(over="ignore"):  # half precision overflows here as it would on one device
             return sum_in_order(flats, self.dtype).astype(self.dtype, copy=False)
+
+    def prepare(self, flat: Any, params: Params) -> Prepared:
+        """Check the gradient of the next round, on its device; see `KeyEncoder.prepare`."""
+        with current(flat):
+            return self.encoder.prepare(flat, params, self.round + 1)
 
 
 class Destination:
@@ -171,6 +176,14 @@ class Destination:
         self._direct = _memory_of(outs[0], key) if len(outs) == 1 else None
         self.flat = self._direct if self._direct is not None else np.empty(key.elements, key.dtype)
         self._bytes = self.flat.view(np.uint8)
+
+    @property
+    def on_device(self) -> bool:
+        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        if self._direct is not None:
+            return False
+        templates = [describe(out, self.key.key) for out in self.outs] or [self.key.template]
+        return any(template.on_device for template in templates)
 
     def detach(self) -> None:
         """Pull into a new array first, and copy from it at the end."""

@@ -29,6 +29,7 @@ from kvstore.dist.saving.snapshots import Snapshots
 from kvstore.dist.settings import JobSettings
 from kvstore.dist.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError, PeerLeftError, PeerLostError
+from kvstore.machines.delivery import Deliveries
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
 from kvstore.machines.machine import SCHEDULER, server_address
@@ -64,6 +65,7 @@ class DistStore(KVStore):
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
+        self._deliveries = Deliveries()
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._earlier_rounds = 0
@@ -192,7 +194,11 @@ class DistStore(KVStore):
         with self._opened(alone=False):
             self._calls.raise_deferred()
             destinations = [Destination(*pair) for pair in self._keys.with_outs(names, out, "pull")]
-            return self._rounds.pull(destinations, priority, partial(result_of_pull, names, out, destinations))
+            finish = partial(result_of_pull, names, out, destinations)
+            if not any(destination.on_device for destination in destinations):
+                return self._rounds.pull(destinations, priority, finish)
+            arrival = self._rounds.pull(destinations, priority, lambda: None)
+        return self._deliveries.add(arrival, finish)
 
     def _push(
         self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
@@ -218,9 +224,11 @@ class DistStore(KVStore):
             if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
-            handle = self._rounds.push(list(zip(keys, prepared, strict=True)), destinations, priority, finish)
+            on_device = any(destination.on_device for destination in destinations)
+            pushes = list(zip(keys, prepared, strict=True))
+            handle = self._rounds.push(pushes, destinations, priority, (lambda: None) if on_device else finish)
         self._calls.leave_behind(handle, deferred)
-        return handle
+        return self._deliveries.add(handle, finish) if on_device else handle
 
     def _prepared(self, keys: Sequence[DistKey], values: Sequence[Sequence[Any]], priority: int) -> list[Prepared]:
         """Sum over devices and check everything. After NonFiniteError the round is void, else nothing has changed."""
@@ -231,10 +239,9 @@ class DistStore(KVStore):
                 key.void = False
         try:
             prepared = [
-                key.encoder.prepare(
+                key.prepare(
                     key.reduce(arrays, self._on_device),
                     RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype),
-                    key.round + 1,
                 )
                 for key, arrays in zip(keys, values, strict=True)
             ]
@@ -355,6 +362,7 @@ class DistStore(KVStore):
         try:
             if not failed:
                 self._calls.flush()
+                self._deliveries.write_arrived()
         finally:
             self._closed = True
             self._calls.close(leave=not failed)
@@ -386,6 +394,7 @@ class DistStore(KVStore):
             if free:
                 self._rounds.make_up()  # voids the rest of an earlier push that failed midway
             yield
+        self._deliveries.write_arrived()
 
     def _new_key(self, key: Key, array: Any) -> DistKey:
         config = self._config

@@ -28,9 +28,11 @@ from kvstore.terms import Key
 from kvstore.values.arrays import (
     current,
     describe,
+    encoder_state,
     flattened,
     host_view,
     like,
+    steps_on,
     sum_in_order,
     write_into,
 )
@@ -164,7 +166,7 @@ class LocalKey:
         if self.master.dtype != self.template.dtype:
             arrays[MASTER] = on_host(self.master).reshape(shape)
         arrays |= prefixed(OPTIMIZER, self.state or {})
-        encoder_states = [encoder.state() for encoder in self.encoders]
+        encoder_states = [encoder_state(encoder) for encoder in self.encoders]
         if any(RESIDUAL in state for state in encoder_states):
             nothing = np.zeros(self.n, np.float32)
             arrays[RESIDUAL] = np.concatenate([state.pop(RESIDUAL, nothing) for state in encoder_states])
@@ -223,13 +225,10 @@ class LocalKey:
             before = np.zeros_like(total) if self.increments is None else self.increments
             self.increments = moved_to(total, before)
             self.contributors = len(flats)
-        sources = [push.encoder.encode(push) for push in prepared]
+        sources = [steps_on(push.flat, push.encoder.encode(push)) for push in prepared]
         for _ in range(prepared[0].parts):
             start = time.perf_counter()
-            chunks = []
-            for source, flat in zip(sources, flats, strict=True):
-                with current(flat):
-                    chunks.append(next(source))
+            chunks = [next(source) for source in sources]
             middle = time.perf_counter()
             self._sum_chunk(chunks, total)
             self.counters.encode_seconds += middle - start

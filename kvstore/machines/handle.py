@@ -44,6 +44,8 @@ class Handle:
     def wait(self, timeout: float | None = None) -> Any:
         """Return what the blocking call would return, or raise what it would raise. May be called again.
 
+        Arrays on a device are written here, in this thread and on its current stream.
+
         Args:
             timeout: seconds; None leaves the deadline to the store, whose operations all have one.
 
@@ -62,6 +64,9 @@ class Handle:
             self.on_waited(time.perf_counter() - started)
         if not self.done():
             raise OperationTimeoutError(f"{self.what} was not done within {timeout} s; it goes on: wait again")
+        return self._outcome()
+
+    def _outcome(self) -> Any:
         if (error := self._future.exception()) is not None:
             raise without_frames(error)
         return self._future.result()
@@ -70,6 +75,10 @@ class Handle:
         """Abandon the call, and return once it can no longer write to the caller's arrays."""
         if (interrupted := self.interrupted) is not None:
             interrupted()
+
+    def claim(self) -> None:
+        """Promise to wait for this call. Then Ctrl-C ends only the wait, and no other call writes its device arrays."""
+        self.interrupted = None
 
     def join(self, timeout: float | None = None) -> bool:
         """Wait until the call has ended, successfully or not; return whether it has."""
@@ -88,6 +97,10 @@ class Handle:
         It has to be quick and must not wait for the store, whose thread does nothing else meanwhile. What it raises is
         logged.
         """
+        self.observe(callback)
+
+    def observe(self, callback: Callable[[Handle], object]) -> None:
+        """Like `add_done_callback`, but with arrays on a device the callback comes once a caller has written them."""
         pending = [(callback, self)]  # a future keeps its callbacks after it has called them
 
         def call_once(_: object) -> None:

@@ -6,11 +6,11 @@ are not known by name come in by `__array_interface__`, `__array__`, `__cuda_arr
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -19,9 +19,14 @@ from kvstore.errors import ArrayError, NotSupportedError
 from kvstore.terms import Key
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
 
+if TYPE_CHECKING:
+    from kvstore.compression.encoder import KeyEncoder
+
 _KINDS = {"numpy": "numpy", "cupy": "cupy", "torch": "torch", "jax": "jax", "jaxlib": "jax"}
 _PROTOCOLS = ("__array_interface__", "__array__", "__cuda_array_interface__", "__dlpack__")
 _DLPACK_CPU = 1
+_DLPACK_HOST = (_DLPACK_CPU, 3, 11, 13)  # and what the host can address: pinned for CUDA or ROCm, and managed
+_Item = TypeVar("_Item")
 _FAILURES = (TypeError, ValueError, RuntimeError, BufferError, OverflowError)
 
 
@@ -37,6 +42,11 @@ class Template:
     dtype: DType
     kind: str = "numpy"
     device: Any = None
+
+    @property
+    def on_device(self) -> bool:
+        """Whether its memory may be that of an accelerator."""
+        return self.device is not None and getattr(self.device, "type", None) != "cpu"
 
 
 def is_array(value: object) -> bool:
@@ -199,9 +209,26 @@ def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
 
 
 def current(flat: Any) -> AbstractContextManager[object]:
-    """Make the device of a CuPy array the current one, as its kernels need; nothing for NumPy."""
-    on_device = hasattr(flat, "device") and not isinstance(flat.device, str)
-    return flat.device if on_device else nullcontext()
+    """Make the device of a CuPy array the current one, as its kernels need; nothing for anything else."""
+    return (
+        flat.device if type(flat) is not np.ndarray and is_array(flat) and _kind(flat, "") == "cupy" else nullcontext()
+    )
+
+
+def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
+    """Run each step of a generator, its last too, with the device of `flat` current. Between steps it is not."""
+    while True:
+        with current(flat):
+            item = next(steps, None)
+        if item is None:
+            return
+        yield item
+
+
+def encoder_state(encoder: KeyEncoder) -> dict[str, NDArray]:
+    """Return `encoder.state()`, whichever device its arrays are on."""
+    with current(encoder.residual), current(encoder.momentum):
+        return encoder.state()
 
 
 def _kind(array: Any, key: Key) -> str:
@@ -290,10 +317,17 @@ def _by_protocol(array: Any) -> NDArray:
 
 
 def _target(out: Any, kind: str, key: Key) -> NDArray:
-    """Return a NumPy view of `out`. An object with only `__array__` is refused, since that may hand out a copy."""
-    if kind == "other" and not (hasattr(out, "__array_interface__") or hasattr(out, "__dlpack__")):
-        raise ArrayError(f"out for key {key!r} is a {type(out).__name__}, which cannot be written in place", key=key)
-    return _host(out, kind, key)
+    """Return a NumPy view of `out`. `__array__` may return a copy, so it counts only where DLPack confirms it."""
+    if kind != "other" or hasattr(out, "__array_interface__"):
+        return _host(out, kind, key)
+    with suppress(AttributeError, *_FAILURES):
+        if out.__dlpack_device__()[0] in _DLPACK_HOST:
+            host, view = _host(out, kind, key), np.from_dlpack(out)  # before NumPy 2.1 the view is read-only
+            return host if np.may_share_memory(host, view) else view
+    raise ArrayError(
+        f"out for key {key!r} is a {type(out).__name__}, which cannot be written in place: pass a view of it, such as "
+        "cupy.from_dlpack(out) or torch.from_dlpack(out), or use the value that pull returns", key=key,
+    )  # fmt: skip
 
 
 def _torch_host(tensor: Any) -> NDArray:

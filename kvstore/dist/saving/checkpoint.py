@@ -34,6 +34,7 @@ from kvstore.network.messages import Gone
 from kvstore.optimizer.saved import filled_encoder, load_state, note_rounds, save_state
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
 from kvstore.terms import Key, Role
+from kvstore.values.arrays import encoder_state
 from kvstore.values.checkpoint import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 
@@ -281,7 +282,7 @@ def unsent_arrays(key: DistKey, increments: bool) -> Arrays:
     """Return what the key's encoder holds; the state of a codec that sends increments only if `increments` is set."""
     return {
         name if name == RESIDUAL else CODEC + name: array
-        for name, array in key.encoder.state().items()
+        for name, array in encoder_state(key.encoder).items()
         if increments or not _accumulates(name)
     }
 

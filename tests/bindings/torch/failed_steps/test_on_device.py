@@ -1,0 +1,93 @@
+"""Models on the pretend device: which thread writes to it, and the guard against changing gradients too early."""
+
+import subprocess
+
+PROGRAM = """
+import contextlib, pytest, torch, kvstore
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer
+from tests.kvstore.conftest import Job
+from tests.simulator import pretend
+
+device = pretend.install()
+job, second_job = Job(), Job()
+for each in (job, second_job):
+    each.start(2, 1, "dist_sync", {"timeout": 60.0, "transport": "tcp"}, False)
+
+
+def model(where):
+    net = torch.nn.Sequential(*(torch.nn.Linear(300, 300, bias=False) for _ in range(3)))
+    for seed, weight in enumerate(net.parameters()):
+        weight.data.normal_(0, 0.05, generator=torch.Generator().manual_seed(seed))
+    return net.to(where), torch.optim.SGD(net.parameters(), 0.1, foreach=False)
+
+
+def backward(net, kv):
+    inputs = torch.randn(4, 300, generator=torch.Generator().manual_seed(kv.rank))
+    output = net(inputs.to(net[0].weight.device))
+    (output * output).sum().backward()
+
+
+def clip(net):
+    torch.nn.utils.clip_grad_norm_(net.parameters(), 1.0, foreach=False)
+
+
+def weights(net):
+    return torch.stack([weight.detach().cpu() for weight in net.parameters()])
+
+
+def train(kv, where):
+    net, inner = model(where)
+    optimizer = DistributedOptimizer(inner, net.named_parameters(), kv)
+    for _ in range(2):
+        optimizer.zero_grad()
+        backward(net, kv)
+        optimizer.synchronize()
+        clip(net)
+        optimizer.step()
+
+    optimizer.zero_grad()
+    backward(net, kv)
+    clip(net)
+    with pytest.raises(kvstore.ConfigError, match="call synchronize"):
+        optimizer.step()
+    optimizer.zero_grad()
+
+    backward(net, kv)
+    kv.barrier()  # the first means have arrived, and this call must not pass for a change of the gradients
+    optimizer.step()
+    return weights(net)
+
+
+def train_by_others(kv, where):
+    net, inner = model(where)
+    trainer = Trainer(net.named_parameters(), inner, kvstore=kv)
+    backward(net, kv)
+    trainer.step()
+    local = LocalSteps(net, every=1, kvstore=second_job.stores[kv.rank])
+    clip(net)
+    inner.step()
+    local.step()
+    return weights(net)
+
+
+with contextlib.closing(job), contextlib.closing(second_job):
+    with pretend.counting() as counts:
+        first, second = job.parallel(lambda kv: train(kv, device))
+    assert torch.equal(first, second) and not torch.equal(first, weights(model("cpu")[0]))
+    torch.testing.assert_close(first, job.parallel(lambda kv: train(kv, "cpu"))[0])
+    with pretend.counting() as more:
+        first, second = job.parallel(lambda kv: train_by_others(kv, device))
+    assert torch.equal(first, second)
+    ours = {kv._thread._thread.name for kv in job.stores}
+    assert counts.to_device and more.to_device and not ours & (counts.threads | more.threads)
+
+with kvstore.create("device") as kv:  # it writes the sums during backward
+    train(kv, device)
+"""
+
+
+def test_the_guard_works_and_the_stores_thread_stays_off_the_device(preloaded, tmp_path, pytestconfig):
+    program = tmp_path / "program.py"
+    program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
+    result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=100, check=False)
+    assert result.returncode == 0, result.stderr
