@@ -157,7 +157,10 @@ def _alias(tensor: Any, device_type: int) -> Any:
 
 
 def _on_host(tensor: Any) -> Any:
-    return tensor if tensor.is_cpu else _alias(tensor, _DLPACK_HOST)
+    if tensor.is_cpu:
+        return tensor
+    # A kernel may resize an empty `out`, which an alias does not allow.
+    return _alias(tensor, _DLPACK_HOST) if tensor.numel() else torch.empty(tensor.shape, dtype=tensor.dtype)
 
 
 def _tensors(tree: Any) -> list[Any]:
@@ -170,6 +173,12 @@ def _check_types(what: Any, tensors: list[Any]) -> None:
             raise TypeError(f"{what}: the device does not support {tensor.dtype}")
 
 
+def _rewrapped(value: Any, formal: Any) -> Any:
+    """Return a number as a tensor where the schema asks for one: PyTorch unwrapped it, as that of `x & 1`."""
+    is_number = isinstance(value, int | float) and isinstance(formal.type, torch.TensorType)
+    return torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None) if is_number else value
+
+
 def _by_cpu_kernel(operation: Any, args: Any, kwargs: Any) -> Any:
     """Run an operation on host aliases of its tensors, and return its results as tensors of the device."""
     given = _tensors((args, kwargs))
@@ -179,6 +188,8 @@ def _by_cpu_kernel(operation: Any, args: Any, kwargs: Any) -> Any:
     aliases = {id(tensor): _on_host(tensor) for tensor in given}
     originals = {id(aliases[id(tensor)]): tensor for tensor in given}
     args, kwargs = pytree.tree_map_only(torch.Tensor, lambda tensor: aliases[id(tensor)], (args, kwargs))
+    if not torch._C._should_allow_numbers_as_tensors(operation.overloadpacket.__name__):
+        args = [_rewrapped(value, formal) for value, formal in zip(args, operation._schema.arguments, strict=False)]
     if "device" in kwargs:
         kwargs["device"] = torch.device("cpu")
 
