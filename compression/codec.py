@@ -59,7 +59,7 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         optimizer on the servers must then have no momentum of its own. 0: none.
     warmup_rounds: the first `warmup_rounds` rounds of each key travel raw.
     seed: the seed of codecs that draw random numbers.
-    pull: how servers send values back: `none` (full precision), `auto` (eden with 2 bits), a codec's name, or a
+    pull: how servers send values back: `none` (full precision), `auto` (balanced, 2 bits), a codec's name, or a
         mapping with that codec's parameters (also as JSON text), parsed into them. See `registry.parse_pull`.
     """
 
@@ -164,6 +164,8 @@ class Codec(ABC):
     """The largest magnitude that it is sure to represent; larger elements may be clipped."""
     suits_pulls: bool = False
     """The error of one message is well below what it encodes, so that servers may send values with it."""
+    pull_feedback: bool = True
+    """Servers apply error feedback to the sums that they send with it."""
     pull_condition: ClassVar[str] = ""
     """If only some parameters suit pulls, the words that name them in messages, such as 'from 2 bits'."""
 
@@ -177,6 +179,10 @@ class Codec(ABC):
     def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
         """The most bytes that a whole key of this shape takes."""
         return self.max_bytes(math.prod(shape), dtype)
+
+    def compresses(self, shape: tuple[int, ...]) -> bool:
+        """Return False if a key of this shape is to be sent uncompressed."""
+        return True
 
     @abstractmethod
     def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:

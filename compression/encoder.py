@@ -332,10 +332,12 @@ class KeyEncoder:
         return codec.params.type, Payload(on_host(payload.data), payload.meta)
 
     def _fits(self, prepared: Prepared, codec: Codec, n: int) -> bool:
-        """Return False if n elements must travel raw, because the codec might not make them smaller.
+        """Return False if n elements must travel raw, because the codec declines the key or might not make it smaller.
 
-        This matters only where encoding changes state and cannot be taken back. Elsewhere the payload's size decides.
+        The size matters only where encoding changes state and cannot be taken back. Elsewhere the payload's decides.
         """
+        if not codec.compresses(self.shape):
+            return False
         final = codec.accumulates or (prepared.feedback and isinstance(codec, FusedFeedback))
         return not final or codec.max_bytes(n, self.dtype) < n * self.dtype.itemsize
 

@@ -28,7 +28,7 @@ FLOATS = frozenset({"float16", "bfloat16", "float32", "float64"})
 
 RAW = NoneParams()
 AUTO: Mapping[str, object] = MappingProxyType({"type": "auto"})
-"""Two bits per element both ways. Workers that run Adam need four: {'type': 'auto', 'bits': 4}."""
+"""About two bits per element in both directions, for any optimizer."""
 _ANY_SIZE = 2**62
 _ELEMENTS = 16384  # in the arrays of a warm-up: enough to reach every kernel
 SILENT = 3.0

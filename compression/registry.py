@@ -24,6 +24,7 @@ ENTRY_POINTS = "gradkv.codecs"
 
 _CODECS: dict[str, str | type[Codec]] = {
     "none": "kvstore.compression.codecs.none:NoneCodec",
+    "balanced": "kvstore.compression.codecs.balanced:Balanced",
     "eden": "kvstore.compression.codecs.eden:Eden",
     "drive": "kvstore.compression.codecs.eden:Drive",
     "2bit": "kvstore.compression.codecs.twobit:TwoBit",
@@ -44,7 +45,7 @@ _CODECS: dict[str, str | type[Codec]] = {
     "sparseloco": "kvstore.compression.codecs.sparseloco:SparseLoco",
 }
 
-AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "eden", "bits": 2})
+AUTO_MEANS: Mapping[str, object] = MappingProxyType({"type": "balanced", "bits": 2})
 """What the type `auto` stands for, in pushes and in pulls: it costs no accuracy and needs no tuning."""
 
 _FOR_PUSHES_ALONE = ("error_feedback", "momentum", "on_nonfinite", "pull", "warmup_rounds")
@@ -111,8 +112,8 @@ def parse_params(mapping: Mapping[str, object], *, top_level: bool = True) -> Pa
     """Return typed parameters for a mapping of texts or values, such as {'type': '2bit', 'threshold': '0.5'}.
 
     Args:
-        mapping: `type` names the codec, the rest are its parameters. {'type': 'auto'} means `eden` with 2 bits, for
-            pushes and for pulls; 'bits' changes both, and further parameters may stand beside it.
+        mapping: `type` names the codec, the rest are its parameters. {'type': 'auto'} means `balanced` with 2 bits,
+            for pushes and for pulls; 'bits' changes both, and further parameters may stand beside it.
         top_level: refuse the type `none`, which is for single keys.
 
     Raises:

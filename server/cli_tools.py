@@ -173,7 +173,7 @@ def _in_units(**units: float) -> Callable[[str], float]:
 )  # fmt: skip
 @click.option(
     "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True, default=["auto"],
-    help="Measure and compare this one; repeatable. Adam needs auto,bits=4. Others pull raw unless given ,pull=auto.",
+    help="Measure and compare this one; repeatable. Others pull raw unless given ,pull=auto.",
 )  # fmt: skip
 def plan(bandwidth: str, latency: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...]) -> int:
     """Predict which way of training suits a link.

@@ -20,7 +20,6 @@ from kvstore.bindings.torch.store import (
     open_store,
     propagating,
     skips_step,
-    suited_to,
 )
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.store import KVStore
@@ -60,8 +59,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             named_parameters: names for the keys, `net.named_parameters()`; None: parameter.0, parameter.1, ...
                 Those that the optimizer does not train start with rank 0's values too.
             kvstore: a synchronous store, or the name of one.
-            compression_params: as of `KVStore.set_gradient_compression`, for these parameters. {'type': 'auto'} means
-                4 bits per element with Adam and its relatives, else 2.
+            compression_params: as of `KVStore.set_gradient_compression`, for these parameters.
             backward_passes_per_step: how many backward passes add to a gradient before it is sent.
             scaler: the GradScaler in use, needed with compression only: thresholds and residuals are then those of
                 the unscaled gradient, and infinity on one rank lets all ranks skip the step.
@@ -215,8 +213,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         return (args[0],), {"closure": closed}
 
     def _suited(self, params: Compression | None) -> Compression | None:
-        """Adapt the compression to the optimizer. With a GradScaler, infinity must reach all ranks, so all skip."""
-        params = suited_to(self._optimizer, params)
+        """With a GradScaler, infinity must reach all ranks, so all skip."""
         return params if self._scaler is None else propagating(params)
 
 

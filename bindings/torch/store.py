@@ -16,13 +16,12 @@ from weakref import WeakKeyDictionary
 from kvstore import create, joined, store_name
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.parameters import refused
-from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_class, parse_params
 from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.machines.handle import Handle
 from kvstore.store import BaseStore, KVStore
-from torch import Tensor, optim
+from torch import Tensor
 
 log = logging.getLogger("kvstore")
 
@@ -31,12 +30,6 @@ Compression: TypeAlias = Mapping[str, Any]
 
 Store: TypeAlias = str | KVStore | MXNetStore
 """A store, the name of one, or one of `kvstore.bindings.mxnet_like`."""
-
-
-ADAPTIVE = (
-    optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam, optim.Adagrad, optim.Adadelta, optim.RMSprop,
-)  # fmt: skip
-"""Optimizers that divide by the size of gradients."""
 
 
 @dataclass
@@ -216,16 +209,6 @@ def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:
             name, workers,
         )  # fmt: skip
     return store
-
-
-def suited_to(optimizer: object, params: Compression | None) -> Compression | None:
-    """Let {'type': 'auto'} take 4 bits where Adam or a relative runs on the gradients.
-
-    These optimizers divide by the magnitude of the gradients, which the noise of compression inflates.
-    """
-    if params is not None and dict(params) == AUTO and isinstance(optimizer, ADAPTIVE):
-        return {**params, "bits": 4}
-    return params
 
 
 def propagating(params: Compression | None) -> Compression | None:

@@ -12,7 +12,7 @@ import torch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Parameters, Source, refused
 from kvstore.bindings.torch.states import KeptStates, load_states, save_states
-from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store, suited_to
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec
@@ -72,7 +72,7 @@ class Trainer:
             allowed = "True with the name of a store's optimizer, False with one of torch.optim"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
         store = open_store(kvstore, for_sums=self.optimizer is not None)
-        self._keys = BindingKeys(store, suited_to(self._optimizer, compression_params))
+        self._keys = BindingKeys(store, compression_params)
         self._divisor = float(store.num_workers)  # what the store's optimizer divides sums by
         self._begun = False  # whether the store's optimizer has state, after which `_divisor` stays fixed
         if isinstance(self._optimizer, str):
@@ -104,7 +104,7 @@ class Trainer:
 
     def set_gradient_compression(self, params: Compression | None) -> None:
         """Compress from the next step on; None: raw. All ranks call it between the same two steps."""
-        self._keys.compress(suited_to(self._optimizer, params))
+        self._keys.compress(params)
 
     def step(self, batch_size: float | None = None) -> None:
         """Sum the gradients of all workers and update the parameters on all.

@@ -77,7 +77,7 @@ class Eden(Codec):
         if ctx.n:
             kernels = kernels_for("eden", x)
             scales, codes = _split(data, ctx.n, self.block)
-            kernels.encode(x, stream, ctx.chunk, self.block, self.bits, self.contraction, scales, codes)
+            kernels.encode(x, stream, ctx.chunk, self.block, self.bits, self.params.scaled, scales, codes)
         return Payload(data, {"stream": stream, "bits": self.bits, "block": self.block}), state
 
     def open(self, payload: Payload, ctx: Context) -> Opened:

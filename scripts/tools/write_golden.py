@@ -46,7 +46,7 @@ def main(codec: str) -> None:
         raise click.ClickException(f"{path} exists: recorded payloads are kept for ever")
     path.parent.mkdir(parents=True, exist_ok=True)
     payloads = [record(codec, n) for n in SIZES]
-    if codec_named(codec).unit == "key":
+    if codec_named(codec).unit == "key" or "columns" in payloads[0]["meta"]:
         payloads += [record(codec, math.prod(shape), shape) for shape in SHAPES]
     path.write_text(json.dumps({"codec": codec, "payloads": payloads}, indent=1) + "\n")
     print(f"wrote {path}")

@@ -8,7 +8,7 @@ made for all of them:
 
 What q leaves out is sent later. With an optimizer it is the distance to `chunk.master`, the optimizer's own value. Sums
 have no value but the one that workers hold, so the rest is kept as `chunk.unsent` and joins the next sum, however that
-travels: DoubleSqueeze (Tang et al. 2019, arXiv:1905.05957).
+travels: DoubleSqueeze (Tang et al. 2019, arXiv:1905.05957). A codec without `pull_feedback` keeps none.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) 
     if is_sum and chunk.unsent is not None:
         master = master + chunk.unsent
     codec = stored.pull_codec
-    if codec is None:
+    if codec is None or not codec.compresses(stored.shape):
         chunk.set_value(master)
         return
     difference = master if is_sum else master - chunk.value
     context = Context(
         key=chunk.key, n=master.size, chunk=chunk.index, offset=chunk.start, rank=JOINT, round=chunk.step,
-        seed=codec.params.seed, dtype=chunk.value.dtype,
+        seed=codec.params.seed, dtype=chunk.value.dtype, shape=stored.shape,
     )  # fmt: skip
     payload = encode_difference(difference, codec, context)
     if payload is None:
@@ -75,6 +75,7 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) 
     base = 0 if is_sum else chunk.version
     encoded = Difference(codec.params.type, dict(payload.meta), memoryview(payload.data), base)
     if is_sum:
-        chunk.set_value(value.astype(master.dtype, copy=False), value, encoded, unsent=master - value)
+        unsent = master - value if codec.pull_feedback else None
+        chunk.set_value(value.astype(master.dtype, copy=False), value, encoded, unsent=unsent)
     else:
         chunk.set_value(master, value, encoded)

@@ -102,7 +102,7 @@ def print_codecs() -> None:
         codecs.add_row(codec_name, f"{bits:.2f}", f"{plain(summary)} ({_properties(codec)})")
         for number, row in enumerate(row for row in _parameters(codec.params) if row not in shared):
             special.add_row("" if number else codec_name, *map(plain, row))
-    console().print("auto is eden with 2 bits, in both directions. With Adam, take bits=4.\n")
+    console().print("auto is balanced with 2 bits, in both directions.\n")
     console().print(codecs, "", special, "", common)
 
 

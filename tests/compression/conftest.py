@@ -158,6 +158,8 @@ class FamilyOnDevice:
             for on_host, there in zip(arguments, moved, strict=True):
                 if isinstance(on_host, np.ndarray) and on_host.flags.writeable:
                     on_host[...] = there.get()
+            if isinstance(result, tuple):
+                return tuple(part.get() if hasattr(part, "get") else part for part in result)
             return result.get() if hasattr(result, "get") else result
 
         return call

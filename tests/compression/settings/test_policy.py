@@ -6,7 +6,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from kvstore.compression.codecs.eden import EdenParams
+from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.qsgd import QsgdParams
 from kvstore.compression.codecs.rounded import Int8Params
 from kvstore.compression.codecs.twobit import TwoBitParams
@@ -92,7 +92,7 @@ def test_pulls_are_raw_unless_the_setting_says_otherwise() -> None:
         assert policy.pull_codec_for(key, elements, F4) is None
     down = policy.pull_codec_for("down", 10**6, F4)
     assert down is not None
-    assert down.params == EdenParams(bits=2)
+    assert down.params == BalancedParams(bits=2)
     assert CompressionPolicy().pull_codec_for("w", 10**6, F4) is None
 
 
@@ -101,7 +101,7 @@ def test_servers_read_the_codec_of_pulls_from_the_text_they_get() -> None:
     there = policy_from_json(policy_to_json(policy))
     assert there == policy
     codecs = [there.pull_codec_for(key, 100, F4) for key in ("w", "v")]
-    assert [codec and codec.params for codec in codecs] == [QsgdParams(bits=8), EdenParams(bits=2)]
+    assert [codec and codec.params for codec in codecs] == [QsgdParams(bits=8), BalancedParams(bits=2)]
 
 
 def test_policies_travel_and_compare() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.compression import registry
 from kvstore.compression.codec import Params
+from kvstore.compression.codecs.balanced import BalancedParams
 from kvstore.compression.codecs.eden import EdenParams
 from kvstore.compression.codecs.none import NoneCodec, NoneParams
 from kvstore.compression.codecs.rounded import Int8Params
@@ -154,8 +155,8 @@ def test_to_strings_and_back_loses_nothing(params: Params) -> None:
         ({"type": "2bit", "pull": {"type": "eden", "bits": 5}}, "bits", "<= 4"),
         ({"type": "2bit", "pull": {"type": "eden", "pull": "auto"}}, "pull", "without 'pull'"),
         ({"type": "2bit", "pull": {"type": "eden", "momentum": 0.9}}, "pull", "without 'momentum'"),
-        ({"type": "2bit", "pull": 2}, "pull", "is 2, allowed: none, auto, eden"),
-        ({"type": "2bit", "pull": "{2"}, "pull", "is '{2', allowed: none, auto, eden"),
+        ({"type": "2bit", "pull": 2}, "pull", "is 2, allowed: none, auto, balanced"),
+        ({"type": "2bit", "pull": "{2"}, "pull", "is '{2', allowed: none, auto, balanced"),
         ({"type": "2bit", "pull": {"bits": 2}}, "type", "'type' is None, allowed: the name of a codec"),
         ({"type": "2bit", "momentum": "1"}, "momentum", "< 1"),
         ({"type": "2bit", "seed": 2**64}, "seed", "an integer"),
@@ -174,7 +175,6 @@ def test_mistakes_name_the_parameter(mapping: Any, parameter: str, text: str) ->
         {"type": "eden", "bits": 3},
         {"type": "eden", "bits": "3"},
         '{"type": "eden", "bits": "3"}',
-        {"type": "auto", "bits": 3},
     ],
 )
 def test_pulls_have_a_codec_of_their_own(pull: object) -> None:
@@ -199,13 +199,14 @@ def test_a_codec_that_cannot_be_imported_does_not_hide_a_wrong_pull(monkeypatch:
 
 
 def test_auto_is_two_bits_in_both_directions() -> None:
-    two_bits = EdenParams(bits=2)
-    assert parse_params({"type": "auto"}) == EdenParams(bits=2, pull=two_bits)
+    two_bits = BalancedParams(bits=2)
+    assert parse_params({"type": "2bit", "pull": {"type": "auto", "bits": 3}}).pull == BalancedParams(bits=3)
+    assert parse_params({"type": "auto"}) == BalancedParams(bits=2, pull=two_bits)
     assert parse_params({"type": "2bit", "pull": "auto"}) == TwoBitParams(pull=two_bits)
-    assert parse_params({"type": "auto", "pull": "none", "min_elements": "9"}) == EdenParams(bits=2, min_elements=9)
-    assert parse_params({"type": "auto", "bits": "4"}) == EdenParams(bits=4, pull=EdenParams(bits=4))
-    assert parse_params({"type": "auto", "bits": 1}) == EdenParams(bits=1, pull=two_bits)
-    assert parse_params({"type": "auto", "pull": "int8"}) == EdenParams(bits=2, pull=Int8Params())
+    assert parse_params({"type": "auto", "pull": "none", "min_elements": "9"}) == BalancedParams(bits=2, min_elements=9)
+    assert parse_params({"type": "auto", "bits": "4"}) == BalancedParams(bits=4, pull=BalancedParams(bits=4))
+    assert parse_params({"type": "auto", "bits": 1}) == BalancedParams(bits=1, pull=two_bits)
+    assert parse_params({"type": "auto", "pull": "int8"}) == BalancedParams(bits=2, pull=Int8Params())
 
 
 def test_raw_is_for_single_keys() -> None:

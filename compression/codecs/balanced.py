@@ -1,0 +1,135 @@
+"""Balanced EDEN, the codec behind `auto`: rows and columns are scaled to equal magnitude before EDEN quantises them.
+
+EDEN spreads its noise evenly over a block. Adam divides each element by its own magnitude, so that noise swamps the
+small elements, and it moves embedding rows that had no gradient. Here each row is first divided by its root mean
+square, then each column by its own; the decoder multiplies them back. An element's noise is then proportional to the
+scales of its row and column. All-zero rows are not sent, and decode to exact zeros. The codec is as unbiased as EDEN.
+
+Each chunk has its own scales, so chunks stay independent of each other. `columns_of` says which matrix a key is.
+
+Bytes: the row codes; the column codes, if the chunk has enough non-zero rows; zeros up to a multiple of four bytes;
+EDEN's payload for the elements of the non-zero rows. `kernels.reference.balanced` describes the codes. The meta is
+EDEN's, and `columns`.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, ClassVar
+
+import numpy as np
+from msgspec import structs
+
+from kvstore.compression.codec import Array, Context, Opened, Params, Payload, State, chunk_length
+from kvstore.compression.codecs.eden import Eden, EdenParams
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.kernels.reference.balanced import LAST, LEAST_ROWS, live_size, row_count
+from kvstore.compression.payloads import add_into, payload_error, payload_integer, write_into
+
+SMALL_VECTOR = 8192
+"""Vectors with fewer elements, such as biases and normalisation weights, are sent uncompressed."""
+FLAT_COLUMNS = 256
+"""Longer vectors are cut into rows of this length."""
+_SHORT_ROW = 64
+_MOST_COLUMNS = 2**61
+
+
+def columns_of(shape: tuple[int, ...]) -> int:
+    """Return the row length of the matrix that a key of this shape is treated as.
+
+    A convolution kernel has a row per output channel, and a stack of matrices has the rows of all of them.
+    """
+    while shape[:1] == (1,):
+        shape = shape[1:]
+    if len(shape) < 2:
+        return FLAT_COLUMNS
+    while math.prod(shape[2:]) >= _SHORT_ROW:
+        shape = shape[1:]
+    return max(math.prod(shape[1:]), 1)
+
+
+class BalancedParams(EdenParams, frozen=True, tag="balanced"):
+    """The parameters are those of EDEN."""
+
+
+class Balanced(Eden):
+    """Row and column scaling, then EDEN; unbiased, suits Adam, and leaves out all-zero rows."""
+
+    params_type: ClassVar[type[Params]] = BalancedParams
+    pull_feedback = False  # a residual would keep rows non-zero long after their last gradient
+
+    def __init__(self, params: Params | None = None) -> None:
+        super().__init__(params)
+        self.contraction = False  # `scaled` bounds the error of the scaled elements, not that of the input
+
+    def compresses(self, shape: tuple[int, ...]) -> bool:
+        n = math.prod(shape)
+        return n >= SMALL_VECTOR or n > max(shape, default=1)
+
+    def max_bytes(self, n: int, dtype: np.dtype[Any]) -> int:
+        return self.chunk_bytes(n, 1, 0)  # a single column needs the most scales
+
+    def key_bytes(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> int:
+        n, columns = math.prod(shape), columns_of(shape)
+        if not self.compresses(shape):
+            return n * dtype.itemsize
+        length = chunk_length(n)
+        return sum(self.chunk_bytes(min(length, n - start), columns, start % columns) for start in range(0, n, length))
+
+    def chunk_bytes(self, n: int, columns: int, first: int) -> int:
+        """Return the size of a chunk that begins in column `first` and has no all-zero row: the most it can take."""
+        rows = row_count(n, columns, first)
+        return _sizes(rows, rows, columns)[2] + super().max_bytes(n, np.dtype(np.float32)) if n else 0
+
+    def encode(self, x: Array, state: State, ctx: Context) -> tuple[Payload, State]:
+        if not ctx.n:
+            return super().encode(x, state, ctx)
+        columns = columns_of(ctx.shape)
+        row_codes, column_codes, y = kernels_for("balanced", x).balance(x, columns, ctx.offset % columns)
+        inner, _ = super().encode(y, None, structs.replace(ctx, n=y.size))
+        padding = np.zeros_like(row_codes, shape=(-(row_codes.size + column_codes.size) % 4,))
+        data = np.concatenate([row_codes, column_codes, padding, inner.data])
+        return Payload(data, {**inner.meta, "columns": columns}), state
+
+    def open(self, payload: Payload, ctx: Context) -> Opened:
+        """Return the arguments of `_decode`, or EDEN's for an empty chunk."""
+        if not ctx.n:
+            return super().open(payload, ctx)
+        columns = payload_integer(payload, "columns", 1, _MOST_COLUMNS, ctx)
+        first = ctx.offset % columns
+        rows = row_count(ctx.n, columns, first)
+        data = payload.data if hasattr(payload.data, "dtype") else np.frombuffer(payload.data, np.uint8)
+        if data.size <= rows:
+            raise payload_error(ctx, f"the payload has {data.size} bytes, too few for the scales of {rows} rows")
+        live, size = live_size(data[: 1 + rows], ctx.n, columns, first)
+        row_end, column_end, head = _sizes(rows, live, columns)
+        if data.size < head:
+            raise payload_error(ctx, f"the payload has {data.size} bytes, its scales alone take {head}")
+        row_codes, column_codes = data[:row_end], data[row_end:column_end]
+        if any(codes.size and int(codes[0]) + 255 > LAST for codes in (row_codes, column_codes)):
+            raise payload_error(ctx, "the payload is broken: it claims scales beyond the range of float32")
+        inner = super().open(Payload(data[head:], payload.meta), structs.replace(ctx, n=size))
+        return row_codes, column_codes, columns, first, size, *inner
+
+    def add(self, opened: Opened, out: Array) -> None:
+        if out.size:
+            add_into(out, _decode, True, *opened)
+
+    def write(self, opened: Opened, out: Array) -> None:
+        if out.size:
+            write_into(out, _decode, False, *opened)
+
+
+def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
+    """Return where the row codes end, where the column codes end, and where EDEN's payload begins."""
+    column_end = 1 + rows + (1 + columns if live >= LEAST_ROWS else 0)
+    return 1 + rows, column_end, column_end + -column_end % 4
+
+
+def _decode(add: bool, row_codes: Array, column_codes: Array, columns: int, first: int, size: int, *rest: Any) -> None:
+    """Decode `size` elements with EDEN and scale them back. `rest`: what `Eden.open` returned, then the target."""
+    *inner, out = rest
+    y = np.empty_like(out, shape=(size,))
+    if size:
+        kernels_for("eden", out).decode(*inner, False, y)
+    kernels_for("balanced", out).restore(y, row_codes, column_codes, columns, first, add, out)

@@ -1,0 +1,66 @@
+"""The kernels of `reference/balanced` on a CUDA device, launched from `cuda/balanced.cu`.
+
+What is computed once per row or column runs the reference's array functions.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from kvstore.compression.codec import Array
+from kvstore.compression.kernels.cuda.device import check, launch
+from kvstore.compression.kernels.reference.balanced import (
+    INVERSES,
+    LEAST_ROWS,
+    SCALES,
+    codes_of,
+    live_size,
+    row_count,
+    scales_of,
+)
+from kvstore.parameters import FLOAT32_MAX
+
+_LANES = 32
+"""Threads that share the sum of one row or column."""
+
+
+def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
+    n, rows = x.size, row_count(x.size, columns, first)
+    check(x, np.float32, n)
+    lanes = min(_LANES, columns)
+    sums = np.empty_like(x, np.float64, shape=(rows, lanes))
+    launch("balanced_row_squares", sums.size, x, n, columns, first, rows, lanes, sums)
+    lengths = np.full_like(sums, columns, shape=(rows,))
+    lengths[0] -= first
+    lengths[-1] -= -(first + n) % columns
+    row_codes = codes_of(sums.sum(axis=1) / lengths)
+    live, size = live_size(row_codes, n, columns, first)
+    column_codes, row_factors = row_codes[:0], scales_of(row_codes, INVERSES)
+    if live >= LEAST_ROWS:
+        sums = np.empty_like(sums, shape=(min(_LANES, rows), columns))
+        launch("balanced_column_squares", sums.size, x, n, columns, first, rows, len(sums), row_factors, sums)
+        column_codes = codes_of(sums.sum(axis=0) / live)
+    y = np.empty_like(x, shape=(size,))
+    launch("balanced_divide", n, x, n, columns, first, *_layout(row_codes, column_codes, columns, first, INVERSES), y)
+    return row_codes, column_codes, y
+
+
+def restore(y: Array, row_codes: Array, column_codes: Array, columns: int, first: int, add: bool, out: Array) -> None:
+    n = out.size
+    check(out, np.float32, n)
+    check(row_codes, np.uint8, 1 + row_count(n, columns, first))
+    check(column_codes, np.uint8, 1 + columns if column_codes.size else 0)
+    check(y, np.float32, live_size(row_codes, n, columns, first)[1])
+    layout = _layout(row_codes, column_codes, columns, first, SCALES)
+    launch("balanced_multiply", n, out, n, columns, first, *layout, y, np.float32(FLOAT32_MAX), np.int32(add))
+
+
+def _layout(
+    row_codes: Array, column_codes: Array, columns: int, first: int, table: Array
+) -> tuple[Array, Array, Array, np.int32]:
+    """Return the kernels' `places`, the rows' and the columns' entries of the table, and whether columns have any."""
+    live = (row_codes[1:] > 0).astype(np.int64)
+    places = (live.cumsum() - 1) * columns - live[0] * first
+    of_rows = scales_of(row_codes, table)
+    of_columns = scales_of(column_codes, table) if column_codes.size else of_rows  # not read then
+    return places, of_rows, of_columns, np.int32(column_codes.size > 0)

@@ -1,0 +1,102 @@
+"""Row and column scaling of the `balanced` codec in NumPy: the reference of `cpu/balanced` and `cuda/balanced`.
+
+A chunk of n elements is a piece of a row-major matrix with `columns` columns. It begins in column `first`, so its first
+and last rows may be partial. A row is *live* if the chunk has a non-zero element in it.
+
+A list of scales is stored as *codes*: one byte `base`, then one byte per scale. Code 0 is the scale zero, and any other
+code is `SCALES[base + code]`.
+
+Decoding multiplies in a fixed order, so it gives the same bits everywhere. Encoding adds exact float64 squares in any
+order. That can change a code only if a mean square lies within rounding error of an irrational boundary.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from kvstore.compression.codec import Array
+from kvstore.compression.conversions import moved_to
+from kvstore.parameters import FLOAT32_MAX
+
+ONE = 253
+"""The index of 1.0 in `SCALES`."""
+LAST = 2 * ONE - 1
+"""The last index of `SCALES`."""
+ROOT_TWO = math.sqrt(2)
+SCALES = np.array([0, *(math.ldexp(ROOT_TWO if k % 2 else 1, k // 2) for k in range(1 - ONE, ONE))], np.float32)
+"""Zero, then the half powers of two from 2**-126 to 2**126. They and their inverses are normal float32 numbers."""
+INVERSES = np.concatenate([SCALES[:1], SCALES[:0:-1]])
+"""The inverse of each scale; zero for zero."""
+LEAST_ROWS = 16
+"""A chunk with fewer live rows has no column scales: they would cost more than half a bit per element."""
+
+
+def row_count(n: int, columns: int, first: int) -> int:
+    """Return the number of rows that a chunk touches."""
+    return -(-(first + n) // columns) if n else 0
+
+
+def live_size(row_codes: Array, n: int, columns: int, first: int) -> tuple[int, int]:
+    """Return the number of live rows, and the number of the chunk's elements in them."""
+    rows = int(np.count_nonzero(row_codes[1:]))
+    if not rows:
+        return 0, 0
+    missing_in_last = -(first + n) % columns
+    return rows, rows * columns - (first if row_codes[1] else 0) - (missing_in_last if row_codes[-1] else 0)
+
+
+def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
+    """Divide each row by its root mean square, then each column by its own.
+
+    Args:
+        x: float32, finite, not empty; not changed.
+
+    Returns:
+        The row codes; the column codes, empty with fewer than `LEAST_ROWS` live rows; the live rows' scaled elements.
+    """
+    row, column = _positions(x, columns, first)
+    row_codes = codes_of(np.bincount(row, np.square(x, dtype=np.float64)) / np.bincount(row))
+    live = row_codes[1:][row] > 0
+    y, column = (x * scales_of(row_codes, INVERSES)[row])[live], column[live]
+    rows, _ = live_size(row_codes, x.size, columns, first)
+    if rows < LEAST_ROWS:
+        return row_codes, row_codes[:0], y
+    column_codes = codes_of(np.bincount(column, np.square(y, dtype=np.float64), columns) / rows)
+    return row_codes, column_codes, y * scales_of(column_codes, INVERSES)[column]
+
+
+def restore(y: Array, row_codes: Array, column_codes: Array, columns: int, first: int, add: bool, out: Array) -> None:
+    """Undo `balance`: out = the values, or out += them. They saturate at the largest float32; other rows are zero."""
+    row, column = _positions(out, columns, first)
+    live = row_codes[1:][row] > 0
+    if not add:
+        out[:] = 0
+    with np.errstate(over="ignore"):
+        if column_codes.size:
+            y = y * scales_of(column_codes, SCALES)[column[live]]
+        out[live] += (y * scales_of(row_codes, SCALES)[row[live]]).clip(-FLOAT32_MAX, FLOAT32_MAX)
+
+
+def codes_of(mean_squares: Array) -> Array:
+    """Round the roots of float64 mean squares to the nearest scales, on a logarithmic axis, and return their codes.
+
+    Scales more than 2**127 below the largest are raised to that.
+    """
+    index = (np.frexp(mean_squares * ROOT_TWO)[1] + (ONE - 1)).clip(1, LAST) * (mean_squares > 0)
+    codes = np.empty_like(index, np.uint8, shape=(1 + index.size,))
+    codes[0] = base = max(int(index.max()) - 255, 0)
+    codes[1:] = np.maximum(index - base, index > 0)
+    return codes
+
+
+def scales_of(codes: Array, table: Array) -> Array:
+    """Return what the codes stand for in `SCALES` or `INVERSES`."""
+    index = codes[1:].astype(np.int64)
+    return moved_to(codes, table)[(index + int(codes[0])) * (index > 0)]
+
+
+def _positions(x: Array, columns: int, first: int) -> tuple[Array, Array]:
+    """Return the row and the column of each element."""
+    return np.divmod(np.arange(first, first + x.size), columns)

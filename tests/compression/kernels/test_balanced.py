@@ -1,0 +1,58 @@
+"""The kernels of the balanced codec: the reference follows the definition, and all backends give the same bits."""
+
+import numpy as np
+import pytest
+
+from kvstore.compression.kernels.reference import balanced
+from kvstore.parameters import FLOAT32_MAX
+
+LAYOUTS = [(1, 1, 0), (100, 1, 0), (5, 1000, 998), (700, 10**12, 10**12 - 3), (640, 40, 0), (600, 40, 0), (5000, 33, 7)]
+"""Elements, columns, first column."""
+
+
+def test_scales_are_the_nearest_half_powers_of_two(rng):
+    x = rng.standard_normal((20, 30)) * 10 ** rng.uniform(-9, 9, (20, 1)) * 10 ** rng.uniform(-3, 3, 30)
+    x[3], x[:, 4] = 0, 0
+    row_codes, column_codes, y = balanced.balance(x.astype(np.float32).reshape(-1), 30, 0)
+
+    def rounded_rms(values, axis):
+        with np.errstate(divide="ignore"):
+            return 2 ** (np.round(np.log2(np.square(values).mean(axis))) / 2)
+
+    rows = rounded_rms(x, 1)
+    by_rows = x[rows > 0] / rows[rows > 0, None]
+    columns = rounded_rms(by_rows, 0)
+    np.testing.assert_allclose(balanced.scales_of(row_codes, balanced.SCALES), rows, rtol=1e-6)
+    np.testing.assert_allclose(balanced.scales_of(column_codes, balanced.SCALES), columns, rtol=1e-6)
+    np.testing.assert_allclose(y.reshape(19, 30) * columns, by_rows, rtol=1e-5)
+
+
+@pytest.mark.parametrize(("n", "columns", "first"), LAYOUTS)
+def test_restore_undoes_balance(n, columns, first, rng):
+    x = rng.standard_normal(n).astype(np.float32)
+    x[n // 3 : n // 2] = 0
+    row_codes, column_codes, y = balanced.balance(x, columns, first)
+    out = np.full(n, np.nan, np.float32)
+    balanced.restore(y, row_codes, column_codes, columns, first, False, out)
+    np.testing.assert_allclose(out, x, rtol=1e-6)
+
+
+def test_backends_agree_bit_for_bit(twin_of, rng):
+    kernels = twin_of("balanced")
+    for n, columns, first in LAYOUTS:
+        normal = rng.standard_normal(n).astype(np.float32)
+        row = (first + np.arange(n)) // columns
+        of_any_scale = normal * (10 ** rng.uniform(-44, 37, row[-1] + 1))[row].astype(np.float32)
+        largest = np.copysign(np.float32(FLOAT32_MAX), normal)
+        for x in (normal, normal * (row % 3 == 1), normal * 0, normal * 1e-42, of_any_scale, largest):
+            assert results(kernels, x, columns, first) == results(balanced, x, columns, first), (n, columns, first)
+
+
+def results(kernels, x, columns, first):
+    """The codes, the scaled elements, and what twice those restore to, written and added."""
+    row_codes, column_codes, y = kernels.balance(x, columns, first)
+    written, added = np.full(x.size, np.nan, np.float32), np.ones(x.size, np.float32)
+    kernels.restore(2 * y, row_codes, column_codes, columns, first, False, written)
+    kernels.restore(2 * y, row_codes, column_codes, columns, first, True, added)
+    assert np.isfinite(written).all()
+    return [array.tobytes() for array in (row_codes, column_codes, y, written, added)]
