@@ -1,0 +1,220 @@
+"""EDEN for many chunks at once; `reference.eden` describes the format and the order of additions.
+
+The blocks of all chunks become the rows of one tensor of shape (rows, 32, lanes): element (k, j) of a row belongs to
+bit k of word j of a plane. The *full* blocks come first. A chunk's last block may be *short*. If its width is 1 / s of
+a row's, it takes every s-th lane, and the lanes between hold -0.0. The first stages of the transform then add -0.0,
+which changes no bit, and the others are those of the block's own transform. So all rows share the same operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from kvstore.compression.kernels.philox import words
+from kvstore.compression.kernels.reference.eden import BOUNDS, LEVELS, largest_scale, last_width, padded_size
+from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, has_float64, upload, widest_float
+from kvstore.parameters import FLOAT32_MAX
+
+Streams = Sequence[tuple[int, int]]
+"""For each chunk, the key and the chunk number of the Philox stream of its rotation."""
+
+_TINY = float(np.finfo(np.float32).tiny)
+_LEVELS_AT_ONCE = 2
+"""Magnitudes are summed for this many levels in one pass, which takes as many floats of scratch per element."""
+
+
+class EdenKernels:
+    """Encodes and decodes chunks of the given sizes, none of which is 0. It keeps indices for short blocks only."""
+
+    def __init__(self, sizes: Sequence[int], block: int, bits: int, scaled: bool, device: torch.device) -> None:
+        self._sizes, self._block, self._bits, self._scaled, self._device = sizes, block, bits, scaled, device
+        self._width = width = min(block, max(padded_size(n, block) for n in sizes))
+        self._lanes = width // 32
+        self._full = [n // width for n in sizes]
+        self._rests = [n % width for n in sizes]
+        self._short_widths = [last_width(rest, width) if rest else 0 for rest in self._rests]
+        self._full_rows = sum(self._full)
+        self._short_rows = np.count_nonzero(self._rests)
+        self._rows = int(self._full_rows + self._short_rows)
+        self._upload_tables()
+        if self._short_rows:
+            self._upload_short_indices()
+
+    def encode(self, chunks: Sequence[Tensor], streams: Streams) -> Fragments:
+        """Return the payloads of float32 chunks."""
+        rows = self._gather(chunks)
+        norms = self._norms(rows)
+        factors = torch.reciprocal(norms, out=rows.new_empty(self._rows)).clamp_(max=FLOAT32_MAX)
+        y = self._transform(rows.mul_(self._signed(factors, streams)))
+        del rows
+        # As integers, floats are ordered by sign and then by magnitude, and -0.0 is negative.
+        classes = torch.bucketize(y.view(torch.int32), self._bounds, out_int32=True, right=True).view(-1)
+        scales = self._scales(y, classes, norms, factors)
+        del y
+        return self._payloads(scales, self._pack(classes))
+
+    def decode(self, payloads: Sequence[Tensor], streams: Streams) -> Fragments:
+        """Return the float32 elements of payloads."""
+        scales, planes = self._read(payloads)
+        codes = (planes[:, 0, None] >> self._bit_numbers).bitwise_and_(1)
+        for plane in range(1, self._bits):
+            codes.add_((planes[:, plane, None] >> self._bit_numbers).bitwise_and_(1), alpha=1 << plane)
+        rows = self._values.index_select(0, codes.view(-1)).view(codes.shape)
+        del codes
+        if self._short_rows:
+            rows[self._full_rows :].masked_fill_(self._unused_lanes, 0.0)
+        rows = self._transform(rows).mul_(self._signed(scales, streams)).add_(0.0)  # adding 0 turns -0.0 into 0.0
+        full = rows[: self._full_rows].view(-1).split([count * self._width for count in self._full])
+        if not self._short_rows:
+            return [[part] for part in full]
+        short = rows[self._full_rows :].view(-1).index_select(0, self._elements_from_rows).split(self._rests)
+        return [list(parts) for parts in zip(full, short, strict=True)]
+
+    def _upload_tables(self) -> None:
+        """Upload what depends on the bits. A *class* is a level's index, plus the number of levels if positive."""
+        device, levels, wide = self._device, LEVELS[self._bits], widest_float(self._device)
+        index, negative = np.tile(np.arange(levels.size), 2), np.repeat([1, 0], levels.size)
+        bounds = BOUNDS[self._bits]
+        self._bounds = upload(np.concatenate([-bounds, [0], bounds], dtype=np.float32).view(np.int32), device)
+        codes = negative + 2 * index
+        self._byte_per_plane = upload(sum((codes >> p & 1) << 8 * p for p in range(self._bits)), device, np.int32)
+        self._values = upload(np.stack([levels, -levels], axis=1).reshape(-1), device)
+        reached = (index[:, None] >= np.arange(levels.size)) * (1 - 2 * negative[:, None])
+        passes = range(0, levels.size, _LEVELS_AT_ONCE)
+        self._reached = [upload(reached[:, i : i + _LEVELS_AT_ONCE], device, np.float32) for i in passes]
+        widths = np.array([self._width] * self._full_rows + [width for width in self._short_widths if width])
+        copies = self._width // widths  # the transform leaves this many copies of a short block's elements
+        self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide)
+        self._squares = upload(np.square(levels[index], dtype=np.float64), device, wide)
+        self._width_per_copy = upload(widths / copies, device, wide)
+        self._bit_numbers = upload(np.arange(32)[:, None], device, np.int32)
+        self._to_sign_bit = upload(31 - np.arange(32)[:, None], device, np.int32)
+        self._plus_minus = upload([[1], [-1]], device, np.float32)
+        self._zero = upload([0], device, np.float32)
+
+    def _upload_short_indices(self) -> None:
+        """Upload the indices that spread the short blocks' elements and words over rows, and collect them again."""
+        elements, code_words, unused = [], [], np.ones((self._short_rows, 1, self._lanes), bool)
+        short = [(rest, width) for rest, width in zip(self._rests, self._short_widths, strict=True) if rest]
+        for row, (rest, width) in enumerate(short):
+            step = self._width // width
+            elements.append(row * self._width + step * np.arange(rest))
+            code_words.append(row * self._bits * self._lanes + step * np.arange(self._bits * width // 32))
+            unused[row, 0, ::step] = False
+        self._unused_lanes = upload(unused, self._device)
+        self._elements_from_rows, self._rows_from_elements = self._both_ways(elements, self._width)
+        self._words_from_rows, self._rows_from_words = self._both_ways(code_words, self._bits * self._lanes)
+
+    def _both_ways(self, places: Sequence[Any], row_length: int) -> tuple[Tensor, Tensor]:
+        """Return places in the short rows, and the inverse index, in which other places point past the last item."""
+        forward = np.concatenate(places)
+        inverse = np.full(self._short_rows * row_length, forward.size)
+        inverse[forward] = np.arange(forward.size)
+        return upload(forward, self._device, np.int32), upload(inverse, self._device, np.int32)
+
+    def _gather(self, chunks: Sequence[Tensor]) -> Tensor:
+        rows = chunks[0].new_empty((self._rows, 32, self._lanes))
+        cut = [chunk.split([n - rest, rest]) for chunk, n, rest in zip(chunks, self._sizes, self._rests, strict=True)]
+        self._fill(rows, [full for full, _ in cut], [short for _, short in cut], words_not_elements=False)
+        return rows
+
+    def _fill(self, rows: Tensor, full: list[Tensor], short: list[Tensor], *, words_not_elements: bool) -> None:
+        """Write the chunks' full and short blocks into `rows`: their float32 elements, or the bytes of their planes."""
+        if self._full_rows:
+            torch.cat(full, out=rows[: self._full_rows].view(-1).view(full[0].dtype))
+        if self._short_rows:
+            items = torch.cat([*short, self._zero.view(short[0].dtype)]).view(rows.dtype)
+            index = self._rows_from_words if words_not_elements else self._rows_from_elements
+            torch.index_select(items, 0, index, out=rows[self._full_rows :].view(-1))
+
+    def _norms(self, rows: Tensor) -> Tensor:
+        if has_float64(self._device):
+            return torch.linalg.vector_norm(rows, dim=(1, 2), dtype=torch.float64)
+        peaks = rows.abs().amax(dim=(1, 2)).clamp_(min=_TINY)  # keeps the squares within the range of float32
+        return torch.linalg.vector_norm(rows / peaks[:, None, None], dim=(1, 2)).mul_(peaks).clamp_(max=1 / _TINY)
+
+    def _signed(self, numbers: Tensor, streams: Streams) -> Tensor:
+        """Return each row's number for each of its elements, with the rotation's sign; negative in unused lanes.
+
+        The signs are drawn on the host: Philox would take a hundred operations, and they are one bit per element.
+        """
+        signs = np.full((self._rows, self._lanes), 2**32 - 1, np.uint32)
+        row, short_row = 0, self._full_rows
+        for (key, chunk), full, width in zip(streams, self._full, self._short_widths, strict=True):
+            drawn = words(key, chunk, full * self._lanes + width // 32)
+            signs[row : row + full] = drawn[: full * self._lanes].reshape(full, self._lanes)
+            row += full
+            if width:
+                signs[short_row, :: self._width // width] = drawn[full * self._lanes :]
+                short_row += 1
+        shifted = upload(signs.view(np.int32), self._device)[:, None] << self._to_sign_bit
+        return torch.copysign(numbers[:, None, None], shifted)
+
+    def _transform(self, rows: Tensor) -> Tensor:
+        """Return the Walsh-Hadamard transform of each row, with one operation per stage. `rows` is overwritten.
+
+        A stage writes the sums of neighbours into the first half of the row and their differences into the second
+        (Pease 1968), so it adds the same pairs as the reference's. A product with 1 or -1 is exact, fused or not.
+        """
+        other, half = torch.empty_like(rows), self._width // 2
+        for _ in range(half.bit_length()):
+            first, second = rows.view(-1, 1, half, 2).unbind(3)
+            torch.addcmul(first, second, self._plus_minus, out=other.view(-1, 2, half))
+            rows, other = other, rows
+        return rows
+
+    def _scales(self, y: Tensor, classes: Tensor, norms: Tensor, factors: Tensor) -> Tensor:
+        """Return each block's scale, from the float32 sums of the magnitudes that reach each level."""
+        passes = []
+        for reached in self._reached:
+            magnitudes = reached.index_select(0, classes).mul_(y.view(-1, 1)).view(self._rows, 32, -1)
+            # Unlike `sum`, pooling adds a lane's 32 elements one after another, as the reference does.
+            lanes = torch.nn.functional.avg_pool2d(magnitudes, (32, 1), divisor_override=1)
+            passes.append(lanes.view(self._rows, self._lanes, -1))
+            del magnitudes
+        sums = passes[0] if len(passes) == 1 else torch.cat(passes, dim=2)
+        while sums.shape[1] > 1:
+            sums = torch.add(*sums.chunk(2, dim=1))
+        products = (sums[:, 0] * self._level_steps).sum(dim=1)
+        if self._scaled:
+            squares = self._squares.index_select(0, classes).view(self._rows, -1).sum(dim=1)
+            found = products / factors / (self._width_per_copy * squares)
+        else:
+            found = norms * factors / products.clamp_(min=_TINY) * norms  # a block of zeros gets the scale 0
+        return found.float().clamp_(max=largest_scale(self._bits, self._block))
+
+    def _pack(self, classes: Tensor) -> Tensor:
+        """Return the planes, of shape (rows, bits * lanes). One int32 collects a byte of each of up to four planes."""
+        spread = self._byte_per_plane.index_select(0, classes).view(self._rows, 4, 8, self._lanes)
+        packed = spread.bitwise_left_shift_(self._bit_numbers[:8]).sum(dim=2, dtype=torch.int32)
+        planes = as_bytes(packed).view(self._rows, 4, self._lanes, 4)[..., : self._bits].permute(0, 3, 2, 1)
+        return planes.contiguous().view(self._rows, -1).view(torch.int32)
+
+    def _byte_counts(self) -> list[tuple[int, int, int, int]]:
+        """Return the parts of each payload: scales of full blocks, of the short one, planes of full ones, of it."""
+        return [
+            (4 * full, 4 if width else 0, full * self._bits * self._width // 8, self._bits * width // 8)
+            for full, width in zip(self._full, self._short_widths, strict=True)
+        ]
+
+    def _payloads(self, scales: Tensor, planes: Tensor) -> Fragments:
+        full, short = planes[: self._full_rows], planes[self._full_rows :]
+        if self._short_rows:
+            short = short.view(-1).index_select(0, self._words_from_rows)
+        sources = (scales[: self._full_rows], scales[self._full_rows :], full, short)
+        counts = zip(*self._byte_counts(), strict=True)
+        parts = [as_bytes(source).split(count) for source, count in zip(sources, counts, strict=True) if any(count)]
+        return [list(fragments) for fragments in zip(*parts, strict=True)]
+
+    def _read(self, payloads: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
+        """Return the scales, and the planes in the shape (rows, bits, lanes)."""
+        cut = [payload.split(counts) for payload, counts in zip(payloads, self._byte_counts(), strict=True)]
+        full_scales, short_scales, full, short = map(list, zip(*cut, strict=True))
+        planes = torch.empty((self._rows, self._bits, self._lanes), dtype=torch.int32, device=self._device)
+        self._fill(planes, full, short, words_not_elements=True)
+        return torch.cat(full_scales + short_scales).view(torch.float32), planes
