@@ -156,9 +156,9 @@ def installed(files_on_host):
     cupy, cuda = ModuleType("cupy"), ModuleType("cupy.cuda")
     vars(cupy).update(ndarray=ndarray, array=array, asarray=asarray, asnumpy=ndarray.get, cuda=cuda)
     cuda.Device, cuda.function = Device, SimpleNamespace(Module=lambda: loaded)
-    cuda.runtime = SimpleNamespace(is_hip=False)
+    cuda.runtime = SimpleNamespace(is_hip=False, deviceSynchronize=lambda: None)
     cuda.nvrtc = SimpleNamespace(
-        **dict.fromkeys(("createProgram", "compileProgram", "getCUBIN", "destroyProgram"), lambda *_: b""),
+        **dict.fromkeys(("createProgram", "compileProgram", "getCUBIN", "getPTX", "destroyProgram"), lambda *_: b""),
         getSupportedArchs=lambda: (80, 90),
     )
     before = _take_modules()

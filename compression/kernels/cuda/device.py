@@ -15,7 +15,7 @@ from cupy.cuda import nvrtc
 
 from kvstore.compression.codec import Array
 from kvstore.compression.kernels.cuda import OPTIONS, files_by_kernel, source
-from kvstore.errors import ArrayError
+from kvstore.errors import ArrayError, NotSupportedError
 
 _THREADS = 256
 _BLOCKS = 4096  # at most; a thread walks in strides of the whole grid
@@ -63,11 +63,27 @@ def _module(file: str, device: int) -> Any:
 
 @cache
 def _binary(file: str, capability: str) -> bytes:
-    """Machine code of one file for one kind of device, such as '90'."""
+    """Compile one file for one kind of device, such as '90'.
+
+    For a device that NVRTC does not know, the result is PTX of the nearest older one, which the driver translates.
+    """
+    if cupy.cuda.runtime.is_hip:
+        raise NotSupportedError(
+            "the kernels for CuPy arrays need an NVIDIA GPU, and this CuPy is built for ROCm: use PyTorch tensors, or "
+            "a 'dist_sync' or 'dist_async' store, which compresses on the host"
+        )
+    known = nvrtc.getSupportedArchs()
+    nearest = max((number for number in known if number <= int(capability)), default=None)
+    if nearest is None:
+        raise NotSupportedError(
+            f"this GPU has compute capability {capability}, and the installed NVRTC needs at least {min(known)}: "
+            "install a CuPy for an older CUDA, such as cupy-cuda12x"
+        )
+    target, result = ("sm", nvrtc.getCUBIN) if nearest == int(capability) else ("compute", nvrtc.getPTX)
     program = nvrtc.createProgram(source(file), f"{file}.cu", (), ())
     try:
-        nvrtc.compileProgram(program, (*OPTIONS, f"--gpu-architecture=sm_{capability}"))
-        binary: bytes = nvrtc.getCUBIN(program)
+        nvrtc.compileProgram(program, (*OPTIONS, f"--gpu-architecture={target}_{nearest}"))
+        binary: bytes = result(program)
         return binary
     finally:
         nvrtc.destroyProgram(program)

@@ -72,6 +72,8 @@ def test_sums_of_several_devices_equal_those_of_the_host(put, make_job, name, tm
             if name != "local":
                 kv.set_gradient_compression({"type": "fp16"}, per_key={f"{number}*": params})
             results[-1][str(params)] = train(kv, str(number), place, np.float32)
+            counts = kv.stats()["keys"][str(number)]
+            assert counts["sent_bytes"] < counts["raw_bytes"] or name == "local" or params["type"] == "none", params
         results[-1]["half, compressed"] = train(kv, f"{number} half", place, np.float16)
         kv.save(tmp_path / "saved")
     for case, expected in results[0].items():
