@@ -1,6 +1,9 @@
 """Models on the pretend device: which thread writes to it, and the guard against changing gradients too early."""
 
 import subprocess
+import sys
+
+import pytest
 
 PROGRAM = """
 import contextlib, pytest, torch, kvstore
@@ -8,7 +11,7 @@ from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer
 from tests.kvstore.conftest import Job
 from tests.simulator import pretend
 
-device = pretend.install()
+device = pretend.install() if DEVICE == "pretend" else torch.device(DEVICE)
 job, second_job = Job(), Job()
 for each in (job, second_job):
     each.start(2, 1, "dist_sync", {"timeout": 60.0, "transport": "tcp"}, False)
@@ -74,20 +77,25 @@ with contextlib.closing(job), contextlib.closing(second_job):
     with pretend.counting() as counts:
         first, second = job.parallel(lambda kv: train(kv, device))
     assert torch.equal(first, second) and not torch.equal(first, weights(model("cpu")[0]))
-    torch.testing.assert_close(first, job.parallel(lambda kv: train(kv, "cpu"))[0])
+    torch.testing.assert_close(first, job.parallel(lambda kv: train(kv, "cpu"))[0], rtol=1e-3, atol=1e-5)
     with pretend.counting() as more:
         first, second = job.parallel(lambda kv: train_by_others(kv, device))
     assert torch.equal(first, second)
     ours = {kv._thread._thread.name for kv in job.stores}
-    assert counts.to_device and more.to_device and not ours & (counts.threads | more.threads)
+    if DEVICE == "pretend":
+        assert counts.to_device and more.to_device and not ours & (counts.threads | more.threads)
 
 with kvstore.create("device") as kv:  # it writes the sums during backward
     train(kv, device)
 """
 
 
-def test_the_guard_works_and_the_stores_thread_stays_off_the_device(preloaded, tmp_path, pytestconfig):
+@pytest.mark.parametrize("kind", ["pretend", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_the_guard_works_and_the_stores_thread_stays_off_the_device(kind, preloaded, tmp_path, pytestconfig):
+    if kind == "cuda" and not pytest.importorskip("torch").cuda.is_available():
+        pytest.skip("PyTorch has no CUDA or ROCm device")
+    python = preloaded if kind == "pretend" else [sys.executable]  # CUDA does not survive a fork
     program = tmp_path / "program.py"
-    program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
-    result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=100, check=False)
+    program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r}); DEVICE = {kind!r}\n{PROGRAM}")
+    result = subprocess.run([*python, str(program)], capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 0, result.stderr
