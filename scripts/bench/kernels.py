@@ -1,13 +1,16 @@
 """Times the compression kernels against np.copyto of the same array, on one thread.
 
     python scripts/bench/kernels.py --elements 24999936 --rounds 9
+    python scripts/bench/kernels.py --device cuda
 
 Each figure is the median of paired rounds (one copy, one kernel) in the thread's own CPU time, so a busy machine
 disturbs the ratio little. `bar` must hold on any x86 machine with AVX2, `aim` is what the kernel shape allows.
+With `--device`, whole codecs are timed against a copy on that GPU, by the wall clock.
 """
 
 from __future__ import annotations
 
+import importlib
 import statistics
 import time
 from collections.abc import Callable
@@ -20,7 +23,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
-from kvstore.compression.codec import CHUNK_ELEMENTS
+from kvstore.compression.codec import CHUNK_ELEMENTS, Context
 from kvstore.compression.codecs.randomk import strata
 from kvstore.compression.codecs.sparse import scatter_add
 from kvstore.compression.codecs.twobit import TwoBitParams
@@ -32,9 +35,12 @@ from kvstore.compression.kernels.codings import encode as encode_levels
 from kvstore.compression.kernels.reference.dense import E4M3, FP16, blocks_of
 from kvstore.compression.kernels.reference.eden import padded_size
 from kvstore.compression.kernels.reference.twobit import packed_size
+from kvstore.compression.registry import parse_params
 
 THRESHOLD = 0.5
 WORKERS = 8
+ON_DEVICES = ("auto", "eden", "2bit")
+ROW = 1024  # on a device the gradient is a matrix with rows of this length
 
 
 class Case(NamedTuple):
@@ -206,12 +212,80 @@ def measure(case: Case, source: NDArray[np.float32], copy: NDArray[np.float32], 
     return statistics.median(seconds), statistics.median(ratios)
 
 
+Runs = dict[str, Callable[[], object]]
+
+
+def cupy_runs(gradient: NDArray[np.float32]) -> tuple[Runs, Callable[[], object]]:
+    """Return what to time, first the copy, and a function that waits for the device. Payloads go through the host."""
+    cupy = importlib.import_module("cupy")
+    flat = cupy.asarray(gradient.reshape(-1))
+    out = np.zeros_like(flat)
+
+    def encode(encoder: KeyEncoder, name: str) -> list[Any]:
+        return list(encoder.encode(encoder.prepare(flat, parse_params({"type": name}))))
+
+    def decode(encoder: KeyEncoder, chunks: list[Any]) -> None:
+        for chunk in chunks:
+            chunk.add_to(out, encoder)
+
+    runs: Runs = {"copy": partial(np.copyto, out, flat), "copy to the host": flat.get}
+    for name in ON_DEVICES:
+        encoder = KeyEncoder("w", gradient.size, gradient.dtype, shape=gradient.shape)
+        runs[f"{name} encode"] = partial(encode, encoder, name)
+        runs[f"{name} decode"] = partial(decode, encoder, encode(encoder, name))
+    return runs, cupy.cuda.runtime.deviceSynchronize
+
+
+def torch_runs(gradient: NDArray[np.float32], device: str) -> tuple[Runs, Callable[[], object]]:
+    """As `cupy_runs`, for the kernels of PyTorch operations. Payloads stay on the device."""
+    import torch
+
+    from kvstore.compression.batched.batch import Batch
+
+    flat = torch.from_numpy(gradient.reshape(-1)).to(device)
+    out, n = torch.zeros_like(flat), gradient.size
+    contexts = [
+        Context("w", min(CHUNK_ELEMENTS, n - start), chunk, start, shape=gradient.shape)
+        for chunk, start in enumerate(range(0, n, CHUNK_ELEMENTS))
+    ]
+    runs: Runs = {"copy": partial(out.copy_, flat), "copy to the host": flat.cpu}
+    for name in ON_DEVICES:
+        batch = Batch([(parse_params({"type": name}), ctx) for ctx in contexts], flat.device)
+        encode = partial(batch.encode, flat, contexts, torch.zeros_like(flat) if batch.feedback else None)
+        data, sizes = encode()
+        runs[f"{name} encode"], runs[f"{name} decode"] = encode, partial(batch.decode, data, contexts, out, sizes)
+    return runs, getattr(torch, flat.device.type).synchronize
+
+
+def device_table(device: str, elements: int, rounds: int) -> Table:
+    """Time each run `rounds` times, after one that warms up, and compare the medians with that of a copy."""
+    gradient = np.random.default_rng(0).standard_normal((max(elements // ROW, 1), ROW), dtype=np.float32)
+    runs, wait = cupy_runs(gradient) if device == "cupy" else torch_runs(gradient, device)
+    seconds: dict[str, list[float]] = {name: [] for name in runs}
+    for _ in range(rounds + 1):
+        for name, run in runs.items():
+            wait()
+            start = time.perf_counter()
+            run()
+            wait()
+            seconds[name].append(time.perf_counter() - start)
+    medians = {name: statistics.median(times[1:]) for name, times in seconds.items()}
+    table = Table("operation", "ms", "x copy", title=f"{gradient.size:,} floats, {device}")
+    for name, median in medians.items():
+        table.add_row(name, f"{1e3 * median:.2f}", f"{median / medians['copy']:.1f}")
+    return table
+
+
 @click.command()
 @click.option("--elements", default=24_999_936, show_default=True, help="float32 elements of the array")
 @click.option("--rounds", default=9, show_default=True, type=click.IntRange(min=7), help="paired rounds per kernel")
 @click.option("--kernels", "choice", default="auto", show_default=True, type=click.Choice(kernels.CHOICES))
-def main(elements: int, rounds: int, choice: str) -> None:
+@click.option("--device", metavar="cupy|cuda|mps|...", help="time codecs on CuPy arrays, or on this device of PyTorch")
+def main(elements: int, rounds: int, choice: str, device: str | None) -> None:
     """Print one row per kernel."""
+    if device:
+        Console().print(device_table(device, elements, rounds))
+        return
     folder = kernels.folder_of(choice)
     gradient = np.random.default_rng(0).standard_normal(elements, dtype=np.float32)
     copy: NDArray[Any] = np.zeros_like(gradient)
