@@ -35,6 +35,43 @@ def train(net, part):
         torch.nn.functional.mse_loss(net(inputs[part]), inputs[part].sum(1, keepdim=True)).backward()
         optimizer.step()
 
+def sharded(codec={"type": "auto"}, **options):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Embedding(101, 64), torch.nn.Linear(64, 63), torch.nn.Linear(63, 64))
+    net.ignored = torch.nn.Parameter(torch.full((3,), float(rank)))
+    net[2].unused = torch.nn.Parameter(torch.ones(4))
+    net[1].bias.requires_grad_(False)
+    fully_shard(net[2], mesh=mesh["devices"])
+    fully_shard(net, mesh=mesh["devices"], ignored_params={net.ignored})
+    return net, average_shards(net, mesh["machines"].get_group(), codec, **options)
+
+def gradients(net, batches=1, switch=None):
+    net.zero_grad()
+    for batch in range(batches):
+        if switch:
+            getattr(net, switch)(batch == batches - 1)
+        net(torch.tensor([rank, 60 + batch])).square().sum().backward()
+    return [net[layer].weight.grad.full_tensor() for layer in range(3)]
+
+def check_options():
+    net, state = sharded()
+    assert net.ignored.tolist() == [rank] * 3
+    first, saved = gradients(net), state.state_dict()
+    assert first[0].any(1).nonzero().flatten().tolist() == [0, 1, 2, 3, 60], "rows without a gradient stay zero"
+    other, resumed = sharded()
+    resumed.load_state_dict(saved)
+    second = gradients(other)
+    assert all(map(torch.equal, gradients(net), second)) and not torch.equal(first[1], second[1])
+    found = []
+    for switch in ("set_requires_gradient_sync", "set_requires_all_reduce"):
+        net, state = sharded({"type": "eden"}, exempt="0.*")
+        found.append((gradients(net, 3, switch), state.bytes_sent))
+    (wanted, sent), (got, also_sent) = found
+    assert sent == also_sent
+    torch.testing.assert_close(got[0], wanted[0])
+    assert got[0].any(1).sum() == 7 and got[1].ne(0).all()
+    assert all((one - other).norm() < 0.05 * other.norm() for one, other in zip(got, wanted))
+
 torch.set_num_threads(1)
 rank = sum((1 << bit) * (os.fork() == 0) for bit in range(2))
 torch.distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/met", rank=rank, world_size=4)
@@ -51,6 +88,7 @@ for codec in ({"type": "fp16"}, {"type": "auto"}):
     weights = [weight.full_tensor().detach() for weight in net.parameters()]
     error = max(float((one - other).abs().max()) for one, other in zip(weights, alone.state_dict().values()))
     found[codec["type"]] = [error, *(float(weight.double().sum()) for weight in weights)]
+check_options()
 with open(f"{sys.argv[1]}/{rank}.json", "w") as file:
     json.dump(found, file)
 torch.distributed.destroy_process_group()

@@ -1,22 +1,18 @@
-"""Hooks for DistributedDataParallel: in a job of real processes against one process, and how buckets are encoded."""
+"""Hooks for DistributedDataParallel: in a job of real processes against one process."""
 
 from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import pytest
 
 import kvstore
-from kvstore.compression.policy import CompressionPolicy
-from kvstore.compression.registry import codec_class, known_names
-from kvstore.errors import NonFiniteError, ParameterError, PayloadError
+from kvstore.errors import ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import codec_hook  # noqa: E402
-from kvstore.bindings.torch.ddp import GroupCodecs  # noqa: E402
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from pathlib import Path
@@ -139,63 +135,6 @@ def test_hooks_average_as_one_process_does(run_job: Any, preloaded: list[str]) -
         assert "rank 1" in first[f"{name} poisoned"]
         assert "NaN" in second[f"{name} poisoned"]
         assert "parameter of shape (9, 4) has a sparse gradient" in first[f"{name} sparse"]
-
-
-SETTINGS: dict[str, dict[str, Any]] = {
-    "sparseloco": {"decay": 1},
-    "2bit": {"threshold": 3},
-    "topk": {"ratio": 0.1},
-    "randomk": {"ratio": 0.1},
-}
-UNFIT = ("none", "topsum", "dgc")  # not a codec, for one worker, with momentum
-CODECS = [name for name in known_names() if name not in UNFIT and not codec_class(name).accumulates]
-
-
-def ranks(**params: Any) -> list[GroupCodecs]:
-    return [GroupCodecs(CompressionPolicy.parse(params), rank) for rank in range(2)]
-
-
-def mean(codecs: list[GroupCodecs], gradients: list[dict[str, Any]]) -> dict[str, Any]:
-    encoded = [codec.encode(gradient) for codec, gradient in zip(codecs, gradients, strict=True)]
-    return codecs[0].mean([np.frombuffer(message, np.uint8) for message in encoded], gradients[0])
-
-
-def test_what_2bit_leaves_unsent_comes_later() -> None:
-    codecs = ranks(type="2bit", threshold=0.5)
-    gradients = [{"w": torch.tensor([[0.3, 0.6], [-0.7, 0.0]])}, {"w": torch.tensor([[0.3, 0.0], [-0.7, 0.1]])}]
-    assert mean(codecs, gradients)["w"].tolist() == [0.0, 0.25, -0.5, 0.0]
-    assert mean(codecs, gradients)["w"].tolist() == [0.5, 0.25, -0.5, 0.0]
-
-
-@pytest.mark.parametrize("name", CODECS)
-def test_every_codec_gives_the_mean_in_the_long_run(name: str) -> None:
-    """Of 200 rounds of the same gradients, for a matrix and a strided one in half precision."""
-    codecs = ranks(type=name, **SETTINGS.get(name, {}))
-    generator = torch.Generator().manual_seed(3)
-    matrices = [torch.randn(24, 40, generator=generator) for _ in range(2)]
-    gradients = [{"a": matrix, "b": matrix.bfloat16().T} for matrix in matrices]
-    total: dict[str, Any] = {"a": 0.0, "b": 0.0}
-    for _ in range(200):
-        for key, value in mean(codecs, gradients).items():
-            total[key] = total[key] + torch.from_numpy(value)
-    for key in total:
-        wanted = (gradients[0][key].float() + gradients[1][key].float()) / 2
-        error = (total[key] / 200).view_as(wanted) - wanted
-        assert float(error.norm() / wanted.norm()) < 0.2, key
-
-
-def test_nan_is_refused_and_changes_nothing() -> None:
-    codecs = ranks(type="2bit", threshold=0.5)[0]
-    with pytest.raises(NonFiniteError, match="key 'w', rank 0"):
-        codecs.encode({"v": torch.ones(3), "w": torch.tensor([1.0, float("nan")])})
-    assert codecs.rounds.total() == 0
-
-
-def test_damaged_bytes_are_refused() -> None:
-    codecs = ranks(type="2bit", threshold=0.5)[0]
-    message = np.frombuffer(codecs.encode({"w": torch.ones(100)}), np.uint8)
-    with pytest.raises(PayloadError):
-        codecs.mean([message[:-3]], {"w": torch.ones(100)})
 
 
 def test_codecs_whose_sums_servers_keep_are_refused() -> None:

@@ -1,0 +1,20 @@
+"""Compressed gradients in PyTorch's own data-parallel training: hooks for DDP and FSDP2.
+
+| file | job |
+|---|---|
+| `hook`, `fsdp`, `servers` | `codec_hook`, `average_shards` and `comm_hook` |
+| `buckets` | names parameters, and finds their gradients in a flat tensor |
+| `reducer` | runs the all-reduce of one flat tensor after another in a background thread |
+| `plan` | cuts gradients into pieces, and assigns each piece to the rank that sums it |
+| `all_reduce` | the order of encoding, collectives and decoding |
+| `host` | encodes and decodes pieces in host memory |
+| `channel` | the collectives |
+| `state` | the format of `state_dict` |
+"""
+
+from kvstore.bindings.torch.ddp.buckets import Hook
+from kvstore.bindings.torch.ddp.fsdp import average_shards
+from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
+from kvstore.bindings.torch.ddp.servers import comm_hook
+
+__all__ = ["CodecHook", "Hook", "average_shards", "codec_hook", "comm_hook"]

@@ -1,0 +1,97 @@
+"""Names a model's parameters, and finds their gradients in the flat tensor of a DDP bucket."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from fnmatch import fnmatchcase
+from typing import Any, TypeAlias
+
+from kvstore.bindings.torch.ddp.plan import Gradient
+from kvstore.bindings.torch.parameters import check_dense, refused
+from kvstore.compression.policy import FLOATS
+from kvstore.errors import ConfigError, NotSupportedError, nearest_first
+from kvstore.values.dtypes import DTYPES
+from torch import Tensor, nn
+
+Hook: TypeAlias = Callable[[Any, Any], Any]
+"""(state, torch.distributed.GradBucket) -> a future of the bucket's buffer."""
+Patterns: TypeAlias = str | Iterable[str]
+
+
+class Names:
+    """The names of parameters, and which of them are exempt from compression.
+
+    DDP does not tell hooks any names. Without a model, parameters are numbered as they first appear, which is in the
+    same order on all ranks.
+    """
+
+    def __init__(self, model: nn.Module | None = None, exempt: Patterns = ()) -> None:
+        """Raises ParameterError: `exempt` without a model, or a pattern that matches no parameter."""
+        patterns = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else [exempt]
+        if not isinstance(model, nn.Module) and (model is not None or patterns):
+            given = model if model is None else type(model).__name__
+            raise refused("model", given, "the module that is trained, whose parameter names `exempt` refers to")
+        if isinstance(model, nn.parallel.DistributedDataParallel):
+            model = model.module
+        named = {} if model is None else dict(model.named_parameters(remove_duplicate=False))
+        self._numbered = model is None
+        self._names: dict[Tensor, str] = {}  # tensors hash by identity
+        for name, parameter in named.items():
+            self._names.setdefault(parameter, name)
+        self.exempt: set[str] = set()
+        for pattern in patterns:
+            matches = [name for name in named if isinstance(pattern, str) and fnmatchcase(name, pattern)]
+            if not matches:
+                near = ", ".join(map(repr, nearest_first(str(pattern), list(named))[:3]))
+                raise refused("exempt", repr(pattern), f"a pattern that matches a parameter's name, such as {near}")
+            self.exempt.update(self._names[named[name]] for name in matches)
+
+    def name(self, parameter: Tensor) -> str:
+        """Return a parameter's name; a tied one has its first. Raises ConfigError if the model does not have it."""
+        if self._numbered:
+            return self._names.setdefault(parameter, f"ddp.{len(self._names)}")
+        if parameter not in self._names:
+            raise ConfigError(
+                f"DDP trains a parameter of shape {tuple(parameter.shape)} that the hook's `model` did not have when "
+                f"the hook was made: pass the module that DDP wraps, after any change to its parameters"
+            )
+        return self._names[parameter]
+
+    def gradient(self, name: str, shape: Iterable[int], flat: Tensor) -> Gradient:
+        """Describe a gradient in `flat`. Raises NotSupportedError for a dtype that cannot be averaged."""
+        shape, dtype = tuple(shape), str(flat.dtype).removeprefix("torch.")
+        if dtype not in FLOATS:
+            raise NotSupportedError(
+                f"parameter {name!r} of shape {shape} has a gradient of {dtype}; only float16, bfloat16, float32 and "
+                f"float64 are averaged: train it in one of these", key=name,
+            )  # fmt: skip
+        return Gradient(name, shape, DTYPES[dtype], name in self.exempt)
+
+    def read(self, bucket: Any) -> tuple[Tensor, list[Gradient]]:
+        """Return a bucket's buffer as real numbers, and the gradients that lie in it one after the other.
+
+        `bucket.gradients()` will not do: it ignores strides, and covers only half of a complex gradient.
+
+        Raises:
+            NotSupportedError: a sparse gradient, which DDP gives a bucket of its own. Else as `name` and `gradient`.
+        """
+        flat, parameters = bucket.buffer().detach(), bucket.parameters()
+        names = [self.name(parameter) for parameter in parameters]
+        which = "the parameter" if self._numbered else f"the parameter {names[0]!r}"
+        check_dense(flat, f"{which} of shape {tuple(parameters[0].shape)}", key=names[0])
+        flat = flat.view(flat.real.dtype) if flat.is_complex() else flat
+        gradients = [self.gradient(*pair, flat) for pair in zip(names, map(_shape_in_memory, parameters), strict=True)]
+        if sum(gradient.n for gradient in gradients) != flat.numel():
+            text = f"the bucket of the parameters {names} has {flat.numel()} elements, which is not their number"
+            raise NotSupportedError(text, key=names[0])
+        return flat, gradients
+
+
+def _shape_in_memory(parameter: Tensor) -> tuple[int, ...]:
+    """Return the dimensions in the order of the bucket, which is the parameter's own if that has no gaps."""
+    order = sorted(range(parameter.dim()), key=parameter.stride, reverse=True)
+    permuted = parameter.detach().permute(order)
+    shape = tuple(permuted.shape if permuted.is_contiguous() and not parameter.is_contiguous() else parameter.shape)
+    if parameter.is_complex():
+        return (*shape[:-1], 2 * shape[-1]) if shape else (2,)
+    return shape

@@ -1,0 +1,161 @@
+"""`codec_hook`: a compressed all-reduce for DistributedDataParallel that needs no servers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent import futures
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from kvstore.bindings.torch.ddp.buckets import Names, Patterns
+from kvstore.bindings.torch.ddp.channel import uses_nccl
+from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.ddp.state import Saved
+from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.store import Compression
+from kvstore.compression.policy import AUTO
+from torch import Tensor, nn
+from torch.futures import Future
+
+
+def codec_hook(
+    compression_params: Compression = AUTO,
+    process_group: Any = None,
+    *,
+    model: nn.Module | None = None,
+    exempt: Patterns = (),
+) -> CodecHook:
+    """Return a hook that averages each bucket over a process group by a compressed all-reduce::
+
+        ddp = torch.nn.parallel.DistributedDataParallel(net)
+        ddp.register_comm_hook(None, codec_hook())
+
+    All ranks get the same bits. NaN and infinity reach all ranks, as in plain DDP. Make one hook per model; the process
+    group need not exist yet. `codec_hook(process_group, compression_params)` works too.
+
+    Args:
+        compression_params: the default sends two bits per element. `kvstore-server codecs` lists the others.
+        process_group: the one that DDP uses, of any backend. None: that of `model` if it is a DDP, else the default.
+        model: the module that is trained, or its DDP wrapper. It gives parameters their names.
+        exempt: shell patterns such as 'lm_head.*'. Parameters of `model` whose names match are sent uncompressed.
+
+    Raises:
+        ParameterError, UnknownNameError: as `KVStore.set_gradient_compression`; also for codecs that need servers, and
+            for a pattern that matches nothing.
+        PeerLostError, OperationTimeoutError: (from `backward`) another rank has ended, or does not take part.
+        MismatchError: (from `backward`) the ranks differ in these arguments, or in the states that they loaded.
+        NonFiniteError: (from `backward`, on all ranks) with 'on_nonfinite': 'refuse', NaN or infinity in a gradient of
+            one rank. DDP can make no further step then.
+    """
+    if isinstance(process_group, Mapping) and not isinstance(compression_params, Mapping):
+        compression_params, process_group = process_group, compression_params
+    if process_group is None and isinstance(model, nn.parallel.DistributedDataParallel):
+        process_group = model.process_group
+    return CodecHook(compression_params, process_group, Names(model, exempt))
+
+
+class CodecHook:
+    """What `codec_hook` returns: a communication hook for DDP, with the state that a resumed run needs."""
+
+    def __init__(self, compression_params: Compression, process_group: Any, names: Names) -> None:
+        self._policy = parse_policy(compression_params)
+        if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
+            raise refused(
+                "process_group", repr(process_group), "a process group of which this rank is a member, or None"
+            )
+        assert self._policy.default is not None
+        self.__name__ = self.__qualname__ = "codec_hook"  # DDP and Lightning read these
+        self._compression_params = dict(compression_params)
+        self._given_group = self._group = process_group
+        self._names = names
+        self._loaded = Saved(self._policy.default.type)
+        self._reducer: Reducer | None = None
+        self._jobs: list[futures.Future[None]] = []
+        if dist.is_initialized():
+            self._policy.check_workers(dist.get_world_size(process_group))
+
+    def __call__(self, state: Any, bucket: Any) -> Any:
+        """Begin the all-reduce of a bucket. As in PyTorch's own hooks, `state` may be the process group."""
+        flat, gradients = self._names.read(bucket)
+        reducer = self._reducer or self._start(state)
+        reducer.connect(self._group, flat.device)
+        job = reducer.submit(flat, gradients)
+        self._jobs = [*self._jobs, job] if bucket.index() else [job]
+        if bucket.is_last():
+            self._finish_step(flat.device)
+        return _torch_future(job, bucket.buffer())
+
+    __call__.__annotations__.clear()  # DDP compares annotations with its own types, and fails where they are text
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes that this rank has sent to other ranks, headers included."""
+        return 0 if self._reducer is None else self._reducer.bytes_sent
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state, for `torch.save`. Call it between steps.
+
+        With the default codec it is small, and any rank's state serves all ranks. With error feedback or `momentum`
+        it holds tensors of the model's size, and each rank has to save its own.
+        """
+        return self._loaded.as_dict() if self._reducer is None else self._reducer.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue where `state_dict` was called, bit for bit. Call it on every rank.
+
+        Raises:
+            CheckpointError: the state is damaged, or belongs to another codec or rank; nothing has changed. Another
+                model's state raises it from `backward`, and so does another rank's if there is no process group yet.
+        """
+        if self._reducer is not None:
+            self._reducer.load_state_dict(state)
+            return
+        loaded = Saved.parse(state, self._policy.all_params()[0].type)
+        if self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size):
+            loaded.restore(dist.get_rank(self._group), dist.get_world_size(self._group))
+        self._loaded = loaded
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Launchers that spawn processes copy the hook into them."""
+        return CodecHook, (self._compression_params, self._given_group, self._names), self.state_dict()
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        self.load_state_dict(state)
+
+    def _start(self, state: Any) -> Reducer:
+        if self._group is None:
+            self._group = state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
+        reducer = Reducer(self._policy, dist.get_rank(self._group), dist.get_world_size(self._group))
+        reducer.load_state_dict(self._loaded.as_dict())
+        self._reducer, self._loaded = reducer, Saved(self._loaded.codec)
+        return reducer
+
+    def _finish_step(self, device: torch.device) -> None:
+        """Called for the last bucket, when backward has computed all gradients."""
+        jobs, self._jobs = self._jobs, []
+        if uses_nccl(self._group, device):
+            # DDP may issue a collective next, and NCCL wants the kernels of two communicators in one order everywhere.
+            futures.wait(jobs)
+        if torch._C._current_graph_task_id() != -1:  # under `join`, a rank without data calls hooks outside backward
+            # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
+            torch.autograd.Variable._execution_engine.queue_callback(partial(_wait, jobs))
+
+
+def _wait(jobs: list[futures.Future[None]]) -> None:
+    for job in jobs:
+        job.result()
+
+
+def _torch_future(job: futures.Future[None], buffer: Tensor) -> Any:
+    """Return a future of the buffer. It is chained by `then`, because DDP sees only errors raised there."""
+    ended: Any = Future()
+
+    def finish(_: object) -> Tensor:
+        job.result()
+        return buffer
+
+    result = ended.then(finish)
+    job.add_done_callback(lambda _: ended.set_result(None))
+    return result

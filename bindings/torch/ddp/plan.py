@@ -1,0 +1,191 @@
+"""Cuts gradients into pieces, and assigns each piece to the rank that sums it. All ranks arrive at the same plan.
+
+A parameter is cut once, when it first appears. So results do not change when DDP regroups its buckets, and the rank
+that owns a piece can keep a residual for it. Large tensors are divided equally among all ranks and small ones go to
+the rank with the fewest bytes so far, which balances every run of consecutive parameters, and thus every bucket.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from kvstore.compression.codec import BLOCK, CHUNK_ELEMENTS, Codec, Context, Params
+from kvstore.compression.codecs.balanced import Balanced, columns_of
+from kvstore.compression.codecs.eden import Eden
+from kvstore.compression.codecs.none import NoneParams
+from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.errors import CheckpointError
+
+EVERY_RANK = -1
+"""The owner of a piece that is all-gathered, and then summed by every rank."""
+
+_LEAST_ELEMENTS, _LEAST_ROWS = 8 * BLOCK, 64
+"""In smaller pieces, padding and column scales take more than about 6 % of the bytes."""
+_MOST_ELEMENTS = 8 * CHUNK_ELEMENTS
+_PIECES_PER_RANK = 8
+"""Small models are cut into smaller pieces nevertheless, so that each rank gets about this many."""
+
+
+class Gradient(NamedTuple):
+    """One parameter's part of a flat tensor. `shape` lists the dimensions in the order in which they lie in memory."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    exempt: bool = False
+
+    @property
+    def n(self) -> int:
+        return math.prod(self.shape)
+
+
+class Cut(NamedTuple):
+    """The next `n` elements of a gradient, and the rank that sums them."""
+
+    n: int
+    owner: int
+
+
+@dataclass
+class Entry:
+    """What all ranks know about one parameter. `cuts` is empty if it has yet to be cut for this number of ranks."""
+
+    shape: tuple[int, ...]
+    round: int = 0
+    cuts: list[Cut] = field(default_factory=list)
+
+
+class Piece(NamedTuple):
+    """Elements `start .. start + n` of the flat tensor, which are encoded as one chunk: a gradient's `place`-th."""
+
+    gradient: Gradient
+    place: int
+    start: int
+    n: int
+    owner: int
+    params: Params
+    round: int
+
+    @property
+    def key(self) -> str:
+        return f"{self.gradient.name}/{self.place}"
+
+    def context(self, rank: int) -> Context:
+        """Return the context in which `rank` encodes this piece."""
+        _, shape, dtype, _ = self.gradient
+        return Context(self.key, self.n, rank=rank, round=self.round, seed=self.params.seed, dtype=dtype, shape=shape)
+
+
+def encodes_twice(codec: Codec) -> bool:
+    """Whether the mean may be encoded again: the codec is dense, and its error is small, unbiased or fed back.
+
+    A sparse codec would drop most of what the ranks selected, and one like TernGrad would add noise larger than the
+    mean itself, which does not average out over ranks.
+    """
+    if codec.params.type in ("2bit", "1bit"):
+        return feedback_enabled(codec)
+    dense = codec.suits_pulls or isinstance(codec, Eden) or codec.params.type in ("none", "natural")
+    return dense and codec.unit == "chunk"
+
+
+class Plan:
+    """The pieces of all parameters seen so far, and how many rounds each has had."""
+
+    def __init__(self, params: Params, world_size: int, entries: dict[str, Entry] | None = None) -> None:
+        self.params = params
+        self.world_size = world_size
+        self.entries = entries or {}
+        # An uncompressed gradient keeps the momentum, because the optimizer has none if the codec does.
+        self._uncompressed = NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
+        self._loads = [0.0] * world_size
+
+    def next_round(self, gradients: Sequence[Gradient]) -> list[Piece]:
+        """Count a round for these gradients, which lie one after the other, and return their pieces in that order.
+
+        Raises:
+            CheckpointError: a loaded state has another shape for one of them. Nothing has changed then.
+        """
+        for name, shape, _, _ in gradients:
+            if name in self.entries and self.entries[name].shape != shape:
+                raise CheckpointError(
+                    f"parameter {name!r} has the shape {shape}, but {self.entries[name].shape} in the hook's state: "
+                    f"load a state that was saved with the same model and the same arguments of DDP", key=name,
+                )  # fmt: skip
+        pieces, start, total = [], 0, 0.0
+        for gradient in gradients:
+            entry = self.entries.setdefault(gradient.name, Entry(gradient.shape))
+            if gradient.n and not entry.cuts:
+                total = total or sum(map(self._bytes, gradients))
+                entry.cuts = self._cut(gradient, total)
+            entry.round += 1
+            params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
+            for place, (n, owner) in enumerate(entry.cuts):
+                pieces.append(Piece(gradient, place, start, n, owner, params, entry.round))
+                start += n
+        return pieces
+
+    def _params_for(self, gradient: Gradient) -> Params:
+        small = gradient.n < self.params.min_elements or not make_codec(self.params).compresses(gradient.shape)
+        return self._uncompressed if gradient.exempt or small else self.params
+
+    def _bytes(self, gradient: Gradient) -> int:
+        if not gradient.n:
+            return 0
+        return max(make_codec(self._params_for(gradient)).key_bytes(gradient.shape, gradient.dtype), 1)
+
+    def _cut(self, gradient: Gradient, total: float) -> list[Cut]:
+        """Cut a gradient that came with `total` bytes of others, and give each piece to the least loaded rank."""
+        codec, n, ranks = make_codec(self._params_for(gradient)), gradient.n, self.world_size
+        if codec.unit == "key":
+            return [Cut(n, EVERY_RANK)]
+        columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
+        most = min(max(CHUNK_ELEMENTS, 2 * _LEAST_ROWS * columns), _MOST_ELEMENTS)
+        # With two ranks an all-gather sends as much as the two stages do, and quantises only once.
+        if ranks <= 2 or not encodes_twice(codec):
+            return [Cut(length, EVERY_RANK) for length in _lengths(n, math.ceil(n / most), columns)]
+        size = self._bytes(gradient)
+        worthwhile = n // max(_LEAST_ELEMENTS, _LEAST_ROWS * columns)
+        count = max(worthwhile, math.ceil(_PIECES_PER_RANK * ranks * size / total), math.ceil(n / most))
+        if count >= ranks:
+            count = ranks * math.ceil(n / (ranks * most))
+        cuts = []
+        for length in _lengths(n, count, columns):
+            owner = min(range(ranks), key=self._loads.__getitem__)
+            self._loads[owner] += size * length / n
+            cuts.append(Cut(length, owner))
+        return cuts
+
+
+def _lengths(n: int, count: int, columns: int) -> list[int]:
+    """Divide n elements into at most `count` nearly equal runs: of whole rows if there are enough, else of blocks."""
+    unit = BLOCK if n >= count * _LEAST_ELEMENTS else 64
+    if columns > 1 and n >= 8 * count * columns:
+        unit = math.lcm(columns, 64) if columns < 64 else columns
+    bounds = {round(n * place / count / unit) * unit for place in range(count)}
+    return [end - start for start, end in pairwise([*sorted(bound for bound in bounds if bound < n), n])]
+
+
+def segments(pieces: Sequence[Piece], world_size: int, least: float) -> list[list[Piece]]:
+    """Group pieces into segments of about `least` elements or more, which pass through the all-reduce one by one.
+
+    Pieces with an owner and all-gathered ones never share a segment. A segment does not end within a run of pieces
+    that is divided among all ranks.
+    """
+    found: list[list[Piece]] = []
+    for gathered in (False, True):
+        size = math.nan
+        for piece in pieces:
+            if (piece.owner == EVERY_RANK) != gathered:
+                continue
+            if math.isnan(size) or (size >= least and (gathered or piece.place % world_size == 0)):
+                found.append([])
+                size = 0
+            found[-1].append(piece)
+            size += piece.n
+    return found

@@ -1,0 +1,171 @@
+"""Runs the compressed all-reduce of one flat tensor after another in a background thread, and owns its state."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
+from kvstore.bindings.torch.ddp.channel import Channel, begin_connecting
+from kvstore.bindings.torch.ddp.host import HostCoder
+from kvstore.bindings.torch.ddp.plan import Gradient, Piece, Plan, segments
+from kvstore.bindings.torch.ddp.state import Memory, Saved
+from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.store import Compression, propagating
+from kvstore.compression.codec import Params
+from kvstore.compression.policy import CompressionPolicy, policy_to_json, warm_up
+from kvstore.compression.registry import make_codec
+from kvstore.errors import KVStoreError, MismatchError, NonFiniteError
+from torch import Tensor
+
+_SEGMENTS, _LEAST_SEGMENT = 4, 2**19
+"""More or smaller segments would overlap more computing with the transfer, but each costs round trips."""
+
+
+def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
+    """Raises ParameterError or UnknownNameError as `KVStore.set_gradient_compression`, also if servers are needed."""
+    policy = CompressionPolicy.parse(propagating(compression_params))
+    if policy.default is None:
+        raise refused("compression_params", None, "a codec such as {'type': 'auto'}")
+    if make_codec(policy.default).accumulates:
+        raise refused("compression_params", policy.default.type, "another codec, or comm_hook: servers keep its sums")
+    return policy
+
+
+class Reducer:
+    """Averages flat tensors over all ranks. Every rank submits the same gradients in the same order.
+
+    After an error other than NonFiniteError the ranks are out of step, so every later tensor fails with it too.
+    """
+
+    def __init__(self, policy: CompressionPolicy, rank: int, world_size: int) -> None:
+        """Raises ParameterError if the codec does not suit this many ranks."""
+        assert policy.default is not None
+        policy.check_workers(world_size)
+        self._policy = policy
+        self._params: Params = policy.default
+        self._rank = rank
+        self._plan = Plan(self._params, world_size)
+        self._memory = Memory()
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
+        self._connect: Callable[[], Channel] | None = None
+        self._channel: Channel | None = None
+        self._streams: dict[torch.device, Any] = {}
+        self._agreed = False
+        self._failure: KVStoreError | None = None
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes that this rank has handed to collectives for other ranks, headers included."""
+        return 0 if self._channel is None else self._channel.bytes_sent
+
+    def connect(self, group: Any, device: torch.device) -> None:
+        """Begin to connect the ranks of a process group, unless that has happened. Does not wait for them."""
+        if self._connect is None:
+            self.connect_by(begin_connecting(group, device))
+
+    def connect_by(self, connect: Callable[[], Channel]) -> None:
+        """Set the function by which the background thread gets its channel."""
+        self._connect = connect
+
+    def submit(self, flat: Tensor, gradients: Sequence[Gradient]) -> Future[None]:
+        """Begin to replace `flat` by its mean, after what the current stream has queued. Returns at once.
+
+        When the future is done the device has finished too, so any stream may read the result. Its errors:
+            PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
+            MismatchError: the ranks have different settings, models or states.
+            NonFiniteError: NaN or infinity on some rank, with 'on_nonfinite': 'refuse'.
+            CheckpointError: the loaded state is another model's.
+        """
+        module = _stream_module(flat.device)
+        ready = None if module is None else module.current_stream(flat.device).record_event()
+        return self._thread.submit(self._run, flat, gradients, ready)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state, which `torch.load` can read with its defaults. Call it between steps."""
+        plan = self._plan
+        return Saved.of(self._params.type, self._rank, plan.world_size, plan.entries, self._memory).as_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from a state, on every rank. Raises CheckpointError, and changes nothing, if it does not fit."""
+        world_size = self._plan.world_size
+        entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, world_size)
+        self._plan, self._agreed = Plan(self._params, world_size, entries), False
+
+    def _run(self, flat: Tensor, gradients: Sequence[Gradient], ready: Any) -> None:
+        if self._failure is not None:
+            raise self._failure.fresh()
+        try:
+            with self._on_stream(flat.device, ready):
+                nonfinite = self._average(flat, gradients)
+        except Exception as error:
+            unknown = KVStoreError(f"an earlier all-reduce failed: {error!r}")
+            self._failure = error.fresh() if isinstance(error, KVStoreError) else unknown
+            if self._channel is not None:
+                self._channel.close()
+            raise
+        if nonfinite is not None:
+            raise NonFiniteError(
+                f"the gradient of rank {nonfinite} holds NaN or infinity, among the parameters {gradients[0].name!r} "
+                f"to {gradients[-1].name!r}; set on_nonfinite='propagate' to pass it on", rank=nonfinite,
+            )  # fmt: skip
+
+    def _average(self, flat: Tensor, gradients: Sequence[Gradient]) -> int | None:
+        """Return a rank whose NaN or infinity is to be refused."""
+        channel = self._open()
+        pieces = self._plan.next_round(gradients)
+        if not self._agreed:
+            self._agree(channel, pieces)
+        values = flat.cpu()
+        coder: Coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
+        least = max(flat.numel() / _SEGMENTS, _LEAST_SEGMENT)
+        all_reduce(segments(pieces, channel.world_size, least), coder, channel)
+        if values is not flat:
+            flat.copy_(values)
+        return coder.nonfinite_rank() if self._params.on_nonfinite == "refuse" else None
+
+    def _open(self) -> Channel:
+        if self._channel is None:
+            assert self._connect is not None
+            warm_up(self._policy, announce=self._rank == 0)
+            self._channel = self._connect()
+            weakref.finalize(self, self._channel.close)
+        return self._channel
+
+    def _agree(self, channel: Channel, pieces: Sequence[Piece]) -> None:
+        """Compare settings and plans with all ranks: a difference would garble gradients, or abort the process."""
+        plan = [(piece.key, piece.n, piece.owner, piece.params.type, piece.round) for piece in pieces]
+        own = [zlib.crc32(text.encode()) >> 1 for text in (policy_to_json(self._policy), repr(plan))]
+        for rank, (settings, planned) in enumerate(channel.start_numbers([own] * channel.world_size)()):
+            if [settings, planned] != own:
+                what = "compression_params" if settings != own[0] else "parameters, `exempt` patterns or loaded states"
+                text = f"rank {rank} and rank {self._rank} have different {what}: they must be the same on every rank"
+                raise MismatchError(text, rank=rank)
+        self._agreed = True
+
+    @contextmanager
+    def _on_stream(self, device: torch.device, ready: Any) -> Iterator[None]:
+        """Work on a stream of this thread, beside backward's, from the event `ready` until the device has finished."""
+        module = _stream_module(device)
+        if module is None:
+            yield
+            return
+        module.set_device(device)
+        if device not in self._streams:
+            self._streams[device] = module.Stream(device)
+        stream = self._streams[device]
+        stream.wait_event(ready)
+        with module.stream(stream):
+            yield
+        stream.synchronize()
+
+
+def _stream_module(device: torch.device) -> Any:
+    """Return the module with the streams of a device, such as `torch.cuda`, or None if it has none."""
+    module = None if device.type == "cpu" else getattr(torch, device.type, None)
+    return module if hasattr(module, "Stream") and hasattr(module, "current_stream") else None

@@ -1,0 +1,80 @@
+"""`comm_hook`: a hook for DistributedDataParallel that averages gradients on the servers of a store."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns
+from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, open_store, propagating
+from kvstore.machines.handle import Handle
+from torch import Tensor, nn
+from torch.futures import Future
+
+
+def comm_hook(
+    kvstore: Store,
+    compression_params: Compression | None = None,
+    *,
+    model: nn.Module | None = None,
+    exempt: Patterns = (),
+) -> Hook:
+    """Return a hook that averages each bucket over the workers of `kvstore`, compressed if asked::
+
+        ddp = torch.nn.parallel.DistributedDataParallel(net)
+        ddp.register_comm_hook(None, comm_hook(kv, {'type': '2bit', 'threshold': 0.1}))
+
+    The process group of `ddp` and the store have the same workers; the group carries buffers and the first values only.
+    One hook per model. Residuals are kept per parameter, so DDP may rebuild its buckets. NaN and infinity reach all
+    ranks, as in plain DDP.
+
+    Args:
+        kvstore: a synchronous store or the name of one. compression_params: as `KVStore.set_gradient_compression`.
+        model, exempt: as for `codec_hook`.
+
+    Raises:
+        ConfigError: an asynchronous store, or a pattern that matches nothing. Else as
+            `KVStore.set_gradient_compression`. What goes wrong later is raised by `backward`, as a RuntimeError with
+            the store's text.
+    """
+    names = Names(model, exempt)
+    if names.exempt and compression_params is None:
+        raise refused("compression_params", None, "a codec such as {'type': 'auto'}, since `exempt` is given")
+    store = open_store(kvstore, for_sums=True)
+    keys = {True: BindingKeys(store)} if names.exempt else {}  # by whether they are exempt
+    keys[False] = BindingKeys(store, propagating(compression_params))
+    in_store: set[str] = set()
+
+    def hook(state: Any, bucket: Any) -> Any:
+        flat, gradients = names.read(bucket)
+        parts = zip(gradients, flat.split([gradient.n for gradient in gradients]), strict=True)
+        views = {gradient: part.view(gradient.shape) for gradient, part in parts}
+        handles = []
+        for is_exempt, binding in keys.items():
+            chosen = {gradient.name: view for gradient, view in views.items() if gradient.exempt == is_exempt}
+            if chosen:
+                new = {name: torch.zeros_like(view) for name, view in chosen.items() if name not in in_store}
+                binding.broadcast(new)
+                in_store.update(new)
+                # Later buckets are those of the front layers, which the next forward pass needs first.
+                handles.append(binding.exchange_async(chosen, priority=bucket.index()))
+        return _future(handles, bucket.buffer(), 1 if store.average else store.num_workers)
+
+    hook.__annotations__ = {}  # DDP compares annotations with its own types, and fails where they are text
+    return hook
+
+
+def _future(handles: list[Handle], buffer: Tensor, divisor: int) -> Any:
+    """Return a future of the buffer's mean. It is chained by `then`, because DDP sees only errors raised there."""
+    ended: Any = Future(devices=[buffer.device] if buffer.is_cuda else None)
+    first, last = handles[0], handles[-1]  # there are one or two
+
+    def finish(_: object) -> Tensor:
+        for handle in handles:
+            handle.wait(0)
+        return buffer.div_(divisor)
+
+    result = ended.then(finish)
+    first.add_done_callback(lambda _: last.add_done_callback(lambda _: ended.set_result(None)))
+    return result
