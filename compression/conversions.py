@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import Any
 
 import ml_dtypes
@@ -33,8 +34,18 @@ def saturated(x: Array, dtype: np.dtype[Any]) -> Array:
     return x.astype(dtype)
 
 
+def is_tensor(value: Any) -> bool:
+    """Return whether this is a plain PyTorch tensor, without importing PyTorch."""
+    if type(value).__module__.partition(".")[0] != "torch":
+        return False
+    torch = sys.modules["torch"]
+    return type(value) in (torch.Tensor, torch.nn.Parameter)
+
+
 def on_host(value: Any) -> Array:
-    """Return an array or a number as an array in host memory."""
+    """Return an array or a number as an array in host memory. A PyTorch tensor becomes float32."""
+    if is_tensor(value):
+        return value.detach().cpu().float().numpy()
     return value.get() if hasattr(value, "get") else np.asarray(value)
 
 
@@ -43,7 +54,7 @@ def moved_to(like: Array, array: Array) -> Array:
     if isinstance(like, np.ndarray):
         return on_host(array)
     with like.device:
-        return np.asarray(array, like=like)
+        return np.asarray(on_host(array) if is_tensor(array) else array, like=like)
 
 
 def empty_bytes(n: int, like: Array) -> Array:

@@ -72,6 +72,19 @@ class EncodedChunk(msgspec.Struct, frozen=True, eq=False):
         codec_named(self.codec).decode_add(self.payload, out[self.offset : self.offset + self.n], ctx)
 
 
+class EncodedOnDevice(msgspec.Struct, frozen=True, eq=False):
+    """A key that `batched.pushes` has encoded on its PyTorch device.
+
+    payloads: the codec's name and the payload of each chunk, on the host. residual: the new one, on the device.
+    samples: the `weighed_sample` of the gradient and of the residual, where they exist. seconds: its share of the time.
+    """
+
+    payloads: list[tuple[str, Payload]]
+    residual: Array | None
+    samples: list[Array]
+    seconds: float
+
+
 class Prepared(msgspec.Struct, frozen=True, eq=False):
     """A gradient that was found fit to be encoded, and how; made by `KeyEncoder.prepare`.
 
@@ -91,6 +104,7 @@ class Prepared(msgspec.Struct, frozen=True, eq=False):
     bound: float
     momentum: float = 0.0
     clip: float = 1.0
+    done: EncodedOnDevice | None = None
 
     @property
     def whole_bytes(self) -> int:
@@ -153,10 +167,7 @@ class KeyEncoder:
             NonFiniteError: NaN or infinity (also: a float64 or a sum with the residual too large for float32).
         """
         flat = self._flat(gradient)
-        raw = params.type == "none" or self.earlier + round <= params.warmup_rounds or self.n <= 1
-        codec = None if raw else make_codec(params)
-        if codec and codec.unit == "key" and codec.key_bytes(self.shape, self.dtype) > self.n * self.dtype.itemsize:
-            codec = None
+        codec = self.codec_for(params, round)
         momentum = params.momentum if self.n > 1 else 0.0
         if codec is None and not momentum:
             return Prepared(self, flat, None, False, round, 0, 0.0)
@@ -173,25 +184,43 @@ class KeyEncoder:
         feedback = codec is not None and feedback_enabled(codec)
         return Prepared(self, flat, codec, feedback, round, count, bound, momentum, clip)
 
+    def codec_for(self, params: Params, round: int) -> Codec | None:
+        """Return the codec of a push; None if the whole key is sent uncompressed."""
+        if params.type == "none" or self.earlier + round <= params.warmup_rounds or self.n <= 1:
+            return None
+        codec = make_codec(params)
+        grows = codec.unit == "key" and codec.key_bytes(self.shape, self.dtype) > self.n * self.dtype.itemsize
+        return None if grows else codec
+
+    def contexts(self, codec: Codec | None, round: int) -> list[Context]:
+        """Return the context of each chunk of a push."""
+        length = self.n if codec is not None and codec.unit == "key" else self.chunk_elements
+        return [
+            Context(
+                key=self.key, n=min(length, self.n - start), chunk=index, offset=start, rank=self.rank + self.place,
+                round=round, seed=0 if codec is None else codec.params.seed, dtype=self.dtype, shape=self.shape,
+                earlier=self.earlier,
+            )
+            for index, start in enumerate(range(0, max(self.n, 1), length))
+        ]  # fmt: skip
+
     def encode(self, prepared: Prepared) -> Iterator[EncodedChunk]:
         """Encode chunk after chunk, in order, into memory of its own.
 
         Args:
             prepared: from `prepare` of this encoder, with no other `encode` in between.
         """
-        codec = prepared.codec
+        codec, done = prepared.codec, prepared.done
         self._commit(prepared)
-        length = self.n if prepared.parts == 1 else self.chunk_elements
-        for index, start in enumerate(self.chunk_starts[: prepared.parts]):
-            n = min(length, self.n - start)
-            ctx = Context(
-                key=self.key, n=n, chunk=index, offset=start, rank=self.rank + self.place, round=prepared.round,
-                seed=0 if codec is None else codec.params.seed, dtype=self.dtype, shape=self.shape,
-                earlier=self.earlier,
-            )  # fmt: skip
-            name, payload = self._encode_chunk(prepared, ctx)
+        for ctx in self.contexts(codec, prepared.round):
+            name, payload = self._encode_chunk(prepared, ctx) if done is None else done.payloads[ctx.chunk]
             self.sent.count(codec if codec is not None and name == codec.params.type else _RAW, payload, ctx)
-            yield EncodedChunk(index, start, n, name, payload, n * self.dtype.itemsize, n > self.chunk_elements)
+            raw_nbytes, whole = ctx.n * self.dtype.itemsize, ctx.n > self.chunk_elements
+            yield EncodedChunk(ctx.chunk, ctx.offset, ctx.n, name, payload, raw_nbytes, whole)
+        if done is not None:
+            if done.samples:
+                self.sent.weigh_samples(*done.samples)
+            return
         if not prepared.feedback:
             self.residual = None  # all of it was sent
         elif not isinstance(codec, FusedFeedback):  # its error may exceed its input, and so the bound
@@ -283,7 +312,9 @@ class KeyEncoder:
         if name != self._states_of:
             self._states.clear()  # they belong to the previous codec; residual and momentum are kept
         self._states_of = name
-        if prepared.feedback or self.residual is not None:
+        if prepared.done is not None:
+            self.residual = prepared.done.residual
+        elif prepared.feedback or self.residual is not None:
             self.residual = self._on_device_of(prepared.flat, self.residual)
             if prepared.codec is not None and prepared.codec.residual_decay != 1:
                 self.residual *= np.float32(prepared.codec.residual_decay)

@@ -58,13 +58,16 @@ class SentShare:
             self.sent += elements
 
     def weigh(self, gradient: Array, residual: Array | None, round: int) -> None:
-        """Compare what is unsent with the gradient: in rounds 1, 2, 4, ... 64, and then in every 64th."""
-        if round % 64 and round & (round - 1):
-            return
-        sample = slice(None, None, gradient.size // SAMPLE | 1)  # an odd stride, to avoid following a matrix's column
-        size = norm(as_float32(gradient[sample]), SAMPLE)
+        """Compare what is unsent with the gradient, in the rounds that have a `weighed_sample`."""
+        sample = weighed_sample(gradient.size, round)
+        if sample is not None:
+            self.weigh_samples(gradient[sample], None if residual is None else residual[sample])
+
+    def weigh_samples(self, gradient: Array, residual: Array | None = None) -> None:
+        """As `weigh`, given the samples."""
+        size = norm(as_float32(gradient), SAMPLE)
         self.only_zeros = size == 0
-        self.unsent = norm(residual[sample], SAMPLE) / size if residual is not None and 0 < size < math.inf else 0.0
+        self.unsent = norm(residual, SAMPLE) / size if residual is not None and 0 < size < math.inf else 0.0
 
     @property
     def share(self) -> float:
@@ -76,6 +79,13 @@ class SentShare:
         """The share that was sent in the last push that was looked at."""
         _, elements, sent = self._before
         return (self.sent - sent) / max(self.elements - elements, 1)
+
+
+def weighed_sample(n: int, round: int) -> slice | None:
+    """Return which of n elements `SentShare.weigh` reads: some in rounds 1, 2, 4, ... 64, and then in every 64th."""
+    if round % 64 and round & (round - 1):
+        return None
+    return slice(None, None, n // SAMPLE | 1)  # an odd stride, to avoid following a matrix's column
 
 
 def share_of(keys: Iterable[SentShare]) -> float:

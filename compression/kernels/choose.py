@@ -2,6 +2,9 @@
 
 `KVSTORE_KERNELS` = auto (numba if it can be imported, else NumPy), numba, or numpy. A family of kernels is a file of
 the same name in each folder; its functions are documented in `reference`.
+
+With `auto`, pushes of PyTorch tensors on an accelerator are encoded there, by the folder `torch`; with the other values
+on the host. Those kernels take many chunks at once, so they are called through `batched`, not through `kernels_for`.
 """
 
 from __future__ import annotations
@@ -15,12 +18,14 @@ from types import ModuleType
 import numpy as np
 
 from kvstore.compression.codec import Array
+from kvstore.compression.conversions import is_tensor
 from kvstore.errors import ArrayError, ConfigError
 
 log = logging.getLogger(__name__)
 
 SETTING = "KVSTORE_KERNELS"
 CHOICES = ("auto", "numba", "numpy")
+_NOT_EAGER = ("meta", "lazy", "xla")
 
 
 def kernels_for(family: str, array: Array) -> ModuleType:
@@ -30,6 +35,13 @@ def kernels_for(family: str, array: Array) -> ModuleType:
     if type(array).__module__.partition(".")[0] == "cupy":
         return load("cuda", family)
     raise ArrayError(f"codecs take NumPy and CuPy arrays, got {type(array).__name__}; convert it first")
+
+
+def encodes_on_device(array: Array) -> bool:
+    """Return whether this is a PyTorch tensor that should be encoded on its accelerator, if its codec can be."""
+    if not is_tensor(array) or array.device.type in ("cpu", *_NOT_EAGER):
+        return False
+    return os.environ.get(SETTING, "auto") == "auto"
 
 
 @cache

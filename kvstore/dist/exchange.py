@@ -31,7 +31,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from kvstore.compression.codec import Params
 from kvstore.compression.encoder import EncodedChunk, Prepared
+from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import Destination, DistKey, listed
@@ -55,6 +57,27 @@ LONGEST_REASON = 500
 # --- the parts of a call ----------------------------------------------------------------------------------------------
 
 
+def prepare_pushes(
+    keys: Sequence[DistKey], values: Sequence[Sequence[Any]], params: Sequence[Params], on_device: bool
+) -> list[Prepared]:
+    """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
+
+    `values`: the arrays of each key. `on_device`: as for `DistKey.reduce`. Errors: as `KeyEncoder.prepare`.
+    """
+    pushes = list(zip(keys, values, params, strict=True))
+    tensors = [
+        (key.encoder, arrays[0], setting, key.round + 1)
+        for key, arrays, setting in pushes
+        if len(arrays) == 1 and encodes_on_device(arrays[0])
+    ]
+    done = {}
+    if tensors:
+        from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+
+        done = prepare_on_device([Gradient(*arguments) for arguments in tensors])
+    return [done.get(key.key) or key.prepare(key.reduce(arrays, on_device), setting) for key, arrays, setting in pushes]
+
+
 def push_parts(
     pushes: Sequence[tuple[DistKey, Prepared]],
     destinations: Sequence[Destination] | None,
@@ -73,6 +96,8 @@ def push_parts(
     try:
         for position, (key, prepared) in enumerate(pushes):
             key.counters.pushes += 1
+            if prepared.done is not None:
+                key.counters.encode_seconds += prepared.done.seconds
             started = time.perf_counter()
             for chunk in steps_on(prepared.flat, key.encoder.encode(prepared)):
                 key.counters.encode_seconds += time.perf_counter() - started

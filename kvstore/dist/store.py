@@ -19,7 +19,7 @@ from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.dist.assign import Assigner
 from kvstore.dist.calls import CallLock, Calls, lending
-from kvstore.dist.exchange import Rounds, check_placement, check_whole, result_of_pull
+from kvstore.dist.exchange import Rounds, check_placement, check_whole, prepare_pushes, result_of_pull
 from kvstore.dist.key import Destination, DistKey, avoid_overlap, collect, listed
 from kvstore.dist.report import Reporter
 from kvstore.dist.saving.checkpoint import DistState, check_servers
@@ -238,13 +238,8 @@ class DistStore(KVStore):
                 key.encoder.forget_unsent()
                 key.void = False
         try:
-            prepared = [
-                key.prepare(
-                    key.reduce(arrays, self._on_device),
-                    RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype),
-                )
-                for key, arrays in zip(keys, values, strict=True)
-            ]
+            params = [RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype) for key in keys]
+            prepared = prepare_pushes(keys, values, params, self._on_device)
             check_whole(zip(keys, prepared, strict=True), self._config.limits.frame)
             if policy is not None:
                 policy.watch.look(prepared)  # warns of ill-suited settings

@@ -13,3 +13,7 @@ def run(preloaded, module, root):
 def test_a_bucket_takes_few_operations_whatever_its_tensors_with_and_without_float64(preloaded, pytestconfig):
     table = run(preloaded, "on_pretend", pytestconfig.rootpath)
     print(table)  # noqa: T201
+
+
+def test_pushes_copy_only_encoded_bytes_and_equal_those_of_the_host(preloaded, pytestconfig):
+    print(run(preloaded, "pushes_on_pretend", pytestconfig.rootpath))  # noqa: T201

@@ -1,0 +1,159 @@
+"""Encodes the keys of one push on their PyTorch device, so that only encoded bytes are copied to the host.
+
+Checking and encoding are one step here, to save a wait for the device. It changes no encoder: the new residuals are new
+tensors, which `KeyEncoder.encode` adopts. So a call can still be refused as a whole. Gradients that may hold NaN or
+infinity are left to `KeyEncoder.prepare` on the host, which counts them and applies `on_nonfinite`.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from kvstore.compression.batched.batch import SLAB, Batch
+from kvstore.compression.batched.slots import from_slot, supports
+from kvstore.compression.codec import CHUNK_ELEMENTS, Codec, Context, Params
+from kvstore.compression.codecs.none import NoneParams
+from kvstore.compression.conversions import on_host
+from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, Prepared
+from kvstore.compression.kernels.torch.tensors import as_bytes, joined, upload
+from kvstore.compression.registry import feedback_enabled
+from kvstore.compression.sent_share import weighed_sample
+from kvstore.parameters import FLOAT32_MAX
+from kvstore.terms import Key
+
+_UNCOMPRESSED = NoneParams()
+_PLANS = 256
+"""This many layouts keep their plan. Layers of the same shapes share one."""
+
+
+class Gradient(NamedTuple):
+    """The arguments of `KeyEncoder.prepare`, for a tensor that has its key's size and dtype."""
+
+    encoder: KeyEncoder
+    tensor: Tensor
+    params: Params
+    round: int
+
+    @property
+    def codec(self) -> Codec | None:
+        return self.encoder.codec_for(self.params, self.round)
+
+    @property
+    def feedback(self) -> bool:
+        codec = self.codec
+        return codec is not None and feedback_enabled(codec)
+
+    def contexts(self) -> list[Context]:
+        return self.encoder.contexts(self.codec, self.round)
+
+
+def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
+    """Return the prepared pushes of those keys that could be encoded on their device."""
+    alike = defaultdict(list)
+    for gradient in filter(_suits_device, gradients):
+        alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
+    runs = [run for group in alike.values() for run in _runs(group) if any(gradient.codec for gradient in run)]
+    return {push.encoder.key: push for run in runs for push in _prepare(run)}
+
+
+def _suits_device(gradient: Gradient) -> bool:
+    """Small uncompressed keys go along with the others, which saves a copy each."""
+    encoder = gradient.encoder
+    if not encoder.n or not supports(gradient.params, encoder.dtype):
+        return False
+    if encoder.residual is not None and not gradient.feedback:  # an earlier codec left it, and the host sends it once
+        return False
+    return gradient.codec is not None or encoder.n < CHUNK_ELEMENTS
+
+
+def _runs(gradients: Sequence[Gradient]) -> Iterator[list[Gradient]]:
+    """Yield keys that are copied into one flat tensor. A key larger than `SLAB` is alone, and needs no copy."""
+    run: list[Gradient] = []
+    n = 0
+    for gradient in gradients:
+        if run and n + gradient.encoder.n > SLAB:
+            yield run
+            run, n = [], 0
+        run.append(gradient)
+        n += gradient.encoder.n
+    yield run
+
+
+@lru_cache(maxsize=_PLANS)
+def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]], ...], device: torch.device) -> Batch:
+    chunks = [(params, Context("", n, offset=at, shape=shape, dtype=dtype)) for params, n, at, shape, dtype in layout]
+    return Batch(chunks, device)
+
+
+def _prepare(run: Sequence[Gradient]) -> list[Prepared]:
+    """Encode keys of one device and dtype, and copy their slots to the host at once. Empty if they are not finite."""
+    started, sizes = time.perf_counter(), [gradient.encoder.n for gradient in run]
+    flat = joined([gradient.tensor.detach().reshape(-1) for gradient in run]).contiguous()
+    chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
+    batch = _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), flat.device)
+    contexts = [ctx for _, ctx in chunks]
+    residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
+    data, slot_sizes = batch.encode(flat, contexts, residual)
+
+    values = flat.split(sizes)
+    unsent = [None] * len(run) if residual is None else residual.split(sizes)
+    unsent = [part if gradient.feedback else None for gradient, part in zip(run, unsent, strict=True)]
+    peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
+    samples = [_samples(g, x, left) for g, x, left in zip(run, values, unsent, strict=True)]
+    numbers, slots = _read([*peaks, *(sample for pair in samples for sample in pair)], data, slot_sizes)
+    peak, *bounds = (float(number[0]) for number in islice(numbers, len(peaks)))
+    if not (peak + max(gradient.encoder.bound for gradient in run) <= FLOAT32_MAX and math.isfinite(sum(bounds))):
+        return []
+
+    found = zip(batch.params, slots, contexts, strict=True)
+    payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found)
+    seconds_per_element, pushes = (time.perf_counter() - started) / len(flat), []
+    for gradient, x, left, sampled in zip(run, values, unsent, samples, strict=True):
+        encoder = gradient.encoder
+        done = EncodedOnDevice(
+            payloads=list(islice(payloads, len(encoder.chunk_starts))), residual=left,
+            samples=list(islice(numbers, len(sampled))), seconds=seconds_per_element * encoder.n,
+        )  # fmt: skip
+        bound = bounds[0] if gradient.feedback else 0.0
+        pushes.append(Prepared(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done))
+    return pushes
+
+
+def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
+    """Return the keys' residuals in a new flat tensor. One that was loaded or used on the host is uploaded."""
+    missing = [gradient.encoder.n for gradient in run if gradient.encoder.residual is None]
+    zeros = flat.new_zeros(max(missing), dtype=torch.float32) if missing else flat
+    parts = []
+    for gradient in run:
+        residual = gradient.encoder.residual
+        if residual is None:
+            parts.append(zeros[: gradient.encoder.n])
+        else:
+            parts.append(
+                residual.to(flat.device) if isinstance(residual, Tensor) else upload(on_host(residual), flat.device)
+            )
+    return torch.cat(parts)
+
+
+def _samples(gradient: Gradient, values: Tensor, unsent: Tensor | None) -> list[Tensor]:
+    """Return the elements of the gradient, and of its residual, that the statistics want in this round."""
+    sample = weighed_sample(gradient.encoder.n, gradient.round)
+    return [] if sample is None else [x[sample] for x in (values, unsent) if x is not None]
+
+
+def _read(numbers: Sequence[Tensor], data: Tensor, sizes: Sequence[int]) -> tuple[Iterator[Any], list[Any]]:
+    """Copy some small tensors, as float32, and slots to the host with one wait."""
+    head = as_bytes(torch.cat(list(numbers)).float())
+    host = torch.cat([head, data]).cpu().numpy()
+    floats = np.split(host[: len(head)].view(np.float32), np.cumsum([len(part) for part in numbers])[:-1])
+    return iter(floats), np.split(host[len(head) :], np.cumsum(sizes)[:-1])
