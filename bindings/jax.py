@@ -55,7 +55,7 @@ def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
         KVStoreError: as `KVStore.broadcast`.
     """
     keys, leaves, form = _flatten(kv, tree, f"broadcast/{name}")
-    return form.unflatten(kv.broadcast(keys, leaves) if keys else [])
+    return form.unflatten(kv._synchronize(keys, leaves, in_place=False) if keys else [])
 
 
 def average(kv: KVStore, tree: Any, name: str = "") -> Any:
@@ -67,7 +67,7 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
     known = _KEYS.setdefault(kv, set())
     if new := {key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known}:
         kv._extrapolate(*new)  # if workers are lost, servers scale these sums up to `num_workers`
-        kv.broadcast(list(new), list(new.values()))
+        kv._synchronize(list(new), list(new.values()), in_place=False)
         known.update(new)
     sums = kv.pushpull(keys, leaves) if keys else []
     divisor = 1 if kv.average else kv.num_workers

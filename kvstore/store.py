@@ -326,8 +326,16 @@ class KVStore(BaseStore):
         """Create keys or overwrite them with rank 0's values, then `pull`. Every rank must call it, and waits for all.
 
         Residuals and optimizer state of the keys are reset, on every rank. A changed shape or dtype redefines the key.
+        Values are compared by digest, so a rank downloads only what differs from its own `value`.
         Args and result: as `init` and `pull`.
         """
+
+    def _synchronize(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
+        """`broadcast` for a binding that does not pull these values again. Returns rank 0's, in `values` if `in_place`.
+
+        A value that all ranks share need not be sent: the store may hold zeros in its place.
+        """
+        return list(self.broadcast(names, values, out=values if in_place else None))
 
     @abstractmethod
     def set_value(self, key: Keys, value: Array = None) -> None:

@@ -109,7 +109,11 @@ class BindingKeys:
                 "state are on the workers, who do not hand them over: use LocalSteps, or start all workers again"
             )
         self.store._extrapolate(*(self.prefix + name for name in tensors))  # servers make up for lost workers' share
-        broadcast_tensors(self.store, tensors, self.prefix)
+        if not self._sharing.updates:
+            broadcast_tensors(self.store, tensors, self.prefix)
+        elif tensors:  # the store's optimizer needs the weights
+            values = [tensor.detach() for tensor in tensors.values()]
+            self.store.broadcast([self.prefix + name for name in tensors], values, out=values)
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the store's values; see `KVStore.set_value`."""
@@ -222,7 +226,7 @@ def propagating(params: Compression | None) -> Compression | None:
 
 
 def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = "broadcast/") -> None:
-    """Give all ranks rank 0's values, in place. Later calls with the same names reuse the keys."""
+    """Give all ranks rank 0's values, in place. What all ranks share is not sent, so do not pull these keys."""
     if tensors:
         values = [tensor.detach() for tensor in tensors.values()]
-        store.broadcast([prefix + name for name in tensors], values, out=values)
+        store._synchronize([prefix + name for name in tensors], values, in_place=True)

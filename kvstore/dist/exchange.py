@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,14 +36,14 @@ from kvstore.compression.encoder import EncodedChunk, Prepared
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.dist.calls import Calls
-from kvstore.dist.key import Destination, DistKey, listed
+from kvstore.dist.key import Destination, DistKey, Receiver, listed
 from kvstore.dist.operation import Operation, Part, Pull, Push
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, to_wire
 from kvstore.machines.handle import Handle
 from kvstore.machines.trace import ENCODE, Trace
 from kvstore.network.messages import PushEntry
 from kvstore.store import Keys
-from kvstore.terms import Failure
+from kvstore.terms import Failure, Key
 from kvstore.values.arrays import steps_on
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import mirrored
@@ -122,11 +122,9 @@ def push_parts(
     yield batch
 
 
-def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Part]:
+def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]:
     """Ask for the values of keys at the version that contains all pushes of this worker."""
-    parts: list[Part] = [
-        _pull(destination, chunk, priority) for destination in destinations for chunk in destination.key.chunks
-    ]
+    parts = [_pull(destination, chunk, priority) for destination in destinations for chunk in destination.key.chunks]
     for destination in destinations:
         destination.key.asked = destination.key.round
     return parts
@@ -246,8 +244,18 @@ class Rounds:
         self._trace = trace
         self._begun: _BegunPush | None = None
 
-    def pull(self, destinations: Sequence[Destination], priority: int, finish: Callable[[], Any]) -> Handle:
+    def pull(
+        self,
+        destinations: Sequence[Destination],
+        priority: int,
+        finish: Callable[[], Any],
+        receivers: Mapping[Key, Receiver] | None = None,
+    ) -> Handle:
+        """Start a pull. `receivers` take the place of the keys' own."""
         parts = pull_parts(destinations, priority)
+        if receivers is not None:
+            for part in parts:
+                part.receiver = receivers[part.entry.key]
         rounds = {destination.key: destination.key.round for destination in destinations}
         operation = self._begin("pull", rounds, len(parts), finish)
         self._calls.feed(operation, [parts])

@@ -51,9 +51,9 @@ class DistKey:
 
     `asked` is the latest round that a pull was for, and `heard` the one up to which this worker knows of void rounds
     (`dist/exchange` has an example). `void` says that the encoder still holds a part of the gradient of such a round.
-    `entered` is False while servers do not wait for this worker's pushes yet (`dist/assign`); it then pulls the values
-    as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no bound.
-    With `extrapolated`, servers scale a sum up to make up for missing workers.
+    `entered` is False while servers do not wait for this worker's pushes yet (`dist/startup/assign`); it then pulls
+    the values as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no
+    bound. With `extrapolated`, servers scale a sum up to make up for missing workers.
     """
 
     key: Key

@@ -49,7 +49,7 @@ from kvstore.dist.operation import Answer, Operation, Part, Pull, Push, Request,
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, server_address
 from kvstore.machines.trace import DECODE, SEND, Timer
-from kvstore.network.messages import Ack, Again, Declared, Failed, Message, State, Status, ValueEntry, Values
+from kvstore.network.messages import Ack, Again, Compared, Declared, Failed, Message, State, Status, ValueEntry, Values
 from kvstore.terms import Frame
 
 
@@ -101,7 +101,7 @@ class Session:
             case Ack(sequences=sequences):
                 for sequence in sequences:
                     self._receive_answer(lane, sequence, (message, ()))
-            case Declared() | State() | Status():
+            case Compared() | Declared() | State() | Status():
                 self._receive_answer(lane, message.sequence, (message, frames))
             case Again(sequence=sequence):
                 return lane.repeat_push(sequence)

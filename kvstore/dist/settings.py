@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from kvstore.compression.policy import CompressionPolicy, policy_from_json, policy_to_json
 from kvstore.dist.calls import Calls
@@ -15,6 +15,7 @@ from kvstore.network.messages import (
     Agree,
     AskStatus,
     Barrier,
+    HeldEntry,
     Message,
     SetCompression,
     SetLearningRate,
@@ -82,14 +83,21 @@ class JobSettings:
             log.warning("rank %d takes up the job's compression, which is %s", self._rank, in_force or "none")
         self.compression = policy_from_json(in_force) if in_force else None
 
-    def agree(self, topic: str, value: str) -> None:
-        """Return once every rank has given the same value for its next turn of `topic`; else raise MismatchError."""
+    def agree(self, topic: str, value: str, held: Sequence[HeldEntry] = (), beside: Sequence[int] = ()) -> object:
+        """Return once every rank has given the same value for its next turn of `topic`; else raise MismatchError.
+
+        `held`, `beside` and the answer that is returned are those of `Agree`.
+        """
         turn = self._next_turn(topic)
         if len(value) > COMPARED_WHOLE:
             digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
             value = f"{value[:COMPARED_WHOLE]}... ({len(value)} characters, digest {digest})"
-        message = Agree(sequence=0, rank=self._rank, topic=topic, turn=turn, value=value, timeout=UNTIL_DEADLINE)
-        self._calls.run(f"agreement about {topic}", [Request(SCHEDULER, message)])
+        message = Agree(
+            sequence=0, rank=self._rank, topic=topic, turn=turn, value=value, held=list(held), beside=list(beside),
+            timeout=UNTIL_DEADLINE,
+        )  # fmt: skip
+        ((answer, _),) = self._calls.run(f"agreement about {topic}", [Request(SCHEDULER, message)])
+        return answer
 
     def barrier(self) -> None:
         """Return once every rank has called it as often as this one."""

@@ -7,9 +7,8 @@ receives and writes pulled chunks straight into their destination, so both go on
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from os import PathLike
 from typing import Any
@@ -17,7 +16,6 @@ from typing import Any
 from kvstore.compression.encoder import Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
-from kvstore.dist.assign import Assigner
 from kvstore.dist.calls import CallLock, Calls, lending
 from kvstore.dist.exchange import Rounds, check_placement, check_whole, prepare_pushes, result_of_pull
 from kvstore.dist.key import Destination, DistKey, avoid_overlap, collect, listed
@@ -27,6 +25,8 @@ from kvstore.dist.saving.chunk_states import write_key
 from kvstore.dist.saving.resume import Resumption
 from kvstore.dist.saving.snapshots import Snapshots
 from kvstore.dist.settings import JobSettings
+from kvstore.dist.startup.assign import Assigner
+from kvstore.dist.startup.broadcast import Comparer, Comparison, OwnValue, flat_value
 from kvstore.dist.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError, PeerLeftError, PeerLostError
 from kvstore.machines.delivery import Deliveries
@@ -39,7 +39,16 @@ from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key, Role
 from kvstore.values.arrays import check_outs, describe, host_view
-from kvstore.values.keys import KeyTable, check_priority, known, outs_in, pair_outs, pair_values, single_values
+from kvstore.values.keys import (
+    KeyTable,
+    check_priority,
+    known,
+    mirrored,
+    outs_in,
+    pair_outs,
+    pair_values,
+    single_values,
+)
 from kvstore.values.snapshot import resumed
 from kvstore.values.state import VALUE
 
@@ -68,6 +77,7 @@ class DistStore(KVStore):
         self._deliveries = Deliveries()
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
+        self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
         self._earlier_rounds = 0
         self._resumption: Resumption | None = None
         if config.resume:
@@ -136,7 +146,8 @@ class DistStore(KVStore):
 
     def init(self, key: Keys, value: Array = None) -> None:
         with self._opened():
-            self._assign({self._new_key(name, array): array for name, array in self._keys.new_values(key, value)})
+            values = {self._new_key(name, array): array for name, array in self._keys.new_values(key, value)}
+            self._assign(values | self._resumed_values(values))
 
     def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
         with held():
@@ -153,14 +164,43 @@ class DistStore(KVStore):
     def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
         pairs = single_values(key, value, "broadcast")
         outs, priority = pair_outs(key, out, "broadcast"), check_priority(priority)
+        results = self._broadcast(pairs, outs, priority, needed=True)
+        return mirrored(key, [results[name] for name, _ in outs]) if out is None else out
+
+    def _synchronize(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
+        pairs = single_values(names, values, "broadcast")
+        outs = [(name, [array] if in_place else []) for name, array in pairs]
+        # A worker that replaces a lost one can get the values only from the servers.
+        results = self._broadcast(pairs, outs, 0, needed=self._member.min_workers > 0)
+        return [results.get(name, array) for name, array in pairs]
+
+    def _broadcast(
+        self, pairs: Sequence[tuple[Key, Any]], outs: Sequence[tuple[Key, list[Any]]], priority: int, needed: bool
+    ) -> dict[Key, Any]:
+        """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
         with self._opened():
             self._calls.flush()
             values = {self._new_key(name, array): array for name, array in pairs}
             check_outs(outs, {new.key: new.template for new in values})
+            saved = self._resumed_values(values)
+            values |= saved
+            self._assigner.place(values)
             # All ranks wait here for each other: none may see the new value before its own call.
-            self._settings.agree("broadcast", json.dumps(sorted((name for name, _ in pairs), key=repr)))
-            self._assign(values)
-        return self._calls.wait(self._pull(key, out, priority))
+            comparison = self._comparer.compare(values, values if needed else saved)
+            self._comparer.supply(values, comparison, self.rank)
+            self._assign(values, comparison)
+            targets = dict(outs)
+            flats = {key: flat_value(key, value) for key, value in values.items() if key not in comparison.shared}
+            destinations = [Destination(key, targets[key.key]) for key in flats]
+            avoid_overlap(destinations, list(flats.values()))
+            own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
+
+            def finish() -> dict[Key, Any]:
+                return {destination.key.key: destination.finish() for destination in destinations}
+
+            handle = self._rounds.pull(destinations, priority, finish, own)
+        results: dict[Key, Any] = self._calls.wait(handle)
+        return results
 
     def set_value(self, key: Keys, value: Array = None) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
@@ -365,17 +405,23 @@ class DistStore(KVStore):
 
     # --- shared ---------------------------------------------------------------------------------------------------
 
-    def _assign(self, values: dict[DistKey, Any]) -> None:
-        """Give keys their values; in a resumed job, new keys get those of the snapshot instead."""
+    def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
+        """Return the values that new keys get from the snapshot of a resumed job, in place of the script's."""
+        new = [key for key in keys if key.key not in self._keys]
+        return {} if self._resumption is None else self._resumption.values(new)
+
+    def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
+        """Give keys their values on the servers."""
         new = [key for key in values if key.key not in self._keys]
         if new and self.replaces and self._assigner.entered:
             raise ConfigError(
                 f"rank {self.rank} took the place of a lost worker, so it cannot know whether the job has key "
                 f"{new[0].key!r}: let the script make all keys before its first push", key=new[0].key, rank=self.rank,
             )  # fmt: skip
-        if self._resumption is not None:
-            values |= self._resumption.values(new)
-        self._assigner.assign(values)
+        if comparison is None:
+            self._assigner.assign(values)
+        else:
+            self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
         self._keys.update((key.key, key) for key in values)
         if self._resumption is not None:
             self._resumption.restore({key: values[key] for key in new})

@@ -142,6 +142,11 @@ def choose_endpoint(advertised: str, config: Config) -> str:
     return join_tcp(resolve(host, config.role), port)
 
 
+def is_on_this_machine(advertised: str) -> bool:
+    """Return whether a server that advertises this offers ipc on this machine, in this network namespace."""
+    return advertised.endswith(f"#{host_fingerprint()}")
+
+
 def resolve(host: str, role: Role, variable: str = "") -> str:
     """Return a host's numeric address, without brackets; IPv4 first, as the peers of 'localhost' expect.
 

@@ -29,7 +29,7 @@ from kvstore.terms import (
     WorkerRequest,
 )
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 
 # --- membership: any process <-> scheduler ------------------------------------------------------------------------
 
@@ -168,12 +168,40 @@ class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
     turn: Count
 
 
+class HeldEntry(Entry, frozen=True):
+    """The digest of a worker's own value of a key. `needed`: servers must get the value. `first`: as in `KeyEntry`."""
+
+    digest: str
+    needed: bool
+    first: Rank
+
+
 class Agree(PatientRequest, frozen=True, kw_only=True, tag="agree"):
-    """The `turn`-th value of this worker for `topic`; answered by Ack if all ranks gave the same, else by Failed."""
+    """The `turn`-th value of this worker for `topic`; answered by Ack if all ranks gave the same, else by Failed.
+
+    In a broadcast, `held` describes its keys and `beside` names the servers on its machine; the answer is `Compared`.
+    """
 
     topic: str
     turn: Count
     value: str
+    held: list[HeldEntry] = []
+    beside: list[Rank] = []
+
+
+class ComparedEntry(Entry, frozen=True):
+    """`shared`: the key need not be sent. `suppliers`: pairs of a server and the rank that sends it `Supply`."""
+
+    first: Rank
+    shared: bool = False
+    suppliers: list[tuple[Rank, Rank]] = []
+
+
+class Compared(Tagged, frozen=True, kw_only=True, tag="compared"):
+    """The answer to `Agree`, with an entry for each of its `held`."""
+
+    sequence: Count
+    entries: list[ComparedEntry]
 
 
 # --- data: worker <-> server --------------------------------------------------------------------------------------
@@ -196,7 +224,8 @@ class PushEntry(Entry, frozen=True):
 class ChunkEntry(Entry, frozen=True):
     """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
     `told`: a void round after it, up to `round`, is answered by Failed.
-    `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values."""
+    `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
+    `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`)."""
 
     key: Key
     chunk: Count
@@ -204,18 +233,20 @@ class ChunkEntry(Entry, frozen=True):
     epoch: Count
     told: Count = 0
     held: Bound = -1
+    digest: str = ""
 
 
 class ValueEntry(Entry, frozen=True):
     """A chunk's value as it was asked for, encoded like a pushed one. Its `version` changes whenever the value does.
     `base`: the version to which the decoded payload is added; 0: it is the whole value.
-    Without a payload if the worker holds that version."""
+    Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros."""
 
     asked: ChunkEntry
     version: Count
     codec: str = "none"
     meta: dict[str, Number | str] = {}
     base: Count = 0
+    digest: str = ""
 
 
 class KeyEntry(Entry, frozen=True):
@@ -240,9 +271,18 @@ class KeyEntry(Entry, frozen=True):
 
 
 class AssignEntry(KeyEntry, frozen=True):
-    """Overwrites a chunk of the key once `round` rounds are applied; the first assignment creates it."""
+    """Overwrites a chunk of the key once `round` rounds are applied; the first assignment creates it.
+    With a `digest` the frame is empty: the value is zeros, or came in a `Supply`."""
 
     chunk: Count = 0
+    digest: str = ""
+
+
+class SupplyEntry(Entry, frozen=True):
+    """Names the chunk that a frame of `Supply` is for."""
+
+    key: Key
+    chunk: Count
 
 
 class DeclaredEntry(Entry, frozen=True):
@@ -278,6 +318,12 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
     """Values to set, one raw frame per entry; answered by Ack when applied."""
 
     entries: list[AssignEntry]
+
+
+class Supply(WorkerRequest, frozen=True, kw_only=True, tag="supply"):
+    """Raw chunks that rank 0 is about to assign by their digests; answered by Ack. It changes no value."""
+
+    entries: list[SupplyEntry]
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
@@ -458,7 +504,7 @@ class Status(Tagged, frozen=True, kw_only=True, tag="status"):
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree
-    | Push | Pull | Values | Assign | Declare | Declared
+    | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip

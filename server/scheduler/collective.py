@@ -21,12 +21,13 @@ from kvstore.errors import (
     PeerLostError,
     ProtocolError,
 )
-from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
+from kvstore.network.messages import Ack, Agree, Barrier, Compared, ComparedEntry, Failed, Gone
 from kvstore.server.scheduler.differences import differences
+from kvstore.server.scheduler.holders import compare
 from kvstore.server.scheduler.process import listed
 from kvstore.terms import Failure
 
-Answer: TypeAlias = tuple[int, Ack | Failed]
+Answer: TypeAlias = tuple[int, Ack | Compared | Failed]
 """A worker's rank and what to tell it."""
 
 _VALUE_SHOWN = 300
@@ -44,9 +45,12 @@ class _Gathering:
     error: KVStoreError | None = None
     late: set[int] = field(default_factory=set)
     """Workers that had not called when it was settled, and will."""
+    compared: list[ComparedEntry] | None = None
 
     def answer(self, rank: int) -> Answer:
         sequence = self.calls[rank].sequence
+        if self.compared is not None:
+            return rank, Compared(sequence=sequence, entries=self.compared)
         if self.error is None:
             return rank, Ack(sequences=[sequence])
         return rank, Failed(sequence=sequence, failure=Failure.of(self.error))
@@ -153,6 +157,10 @@ class Collective:
     def _settle(self, gathering: _Gathering, error: KVStoreError | None) -> list[Answer]:
         gathering.settled, gathering.error = True, error
         gathering.late = self._workers - gathering.calls.keys()
+        if error is None:
+            gathering.compared = compare(
+                {rank: call for rank, call in gathering.calls.items() if isinstance(call, Agree)}
+            )
         for rank, call in gathering.calls.items():
             self._answered[rank] = max(self._answered.get(rank, -1), call.sequence)
         return [gathering.answer(rank) for rank in sorted(gathering.calls)]

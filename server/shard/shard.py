@@ -43,7 +43,15 @@ from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.publish import follow, value_for
 from kvstore.server.shard.state import read_state, write_state
-from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey, check_assignment, check_declaration, new_key
+from kvstore.server.shard.stored import (
+    JOINT,
+    StoredChunk,
+    StoredKey,
+    Supplies,
+    check_assignment,
+    check_declaration,
+    new_key,
+)
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
 from kvstore.server.shard.waiting import Lack, Outbox, Waiter, Waiting
 from kvstore.server.shard.workers import Workers
@@ -66,6 +74,7 @@ class Shard:
         self.stored: dict[Key, StoredKey] = {}
         self._definitions: dict[Key, KeyEntry] = {}
         """Rank 0's view of every key of the job, also of those that lie on other servers."""
+        self._supplies = Supplies()
         self.workers = Workers(config.num_workers)
         self._updates = Updates(self.workers, new_array, timer)
         self.staleness = self._updates.staleness
@@ -94,6 +103,8 @@ class Shard:
             case messages.Assign():
                 self._check_assignment(message, frames)
                 self._serve(sender, message, now, partial(self._assign, sender, message, frames))
+            case messages.Supply():
+                self._supply(sender, message, frames)
             case messages.Declare():
                 if self.workers.replace(message.rank, message.life, sender):
                     self._after_loss()
@@ -195,7 +206,7 @@ class Shard:
         if not done or self._updates.behind(stored, chunk, rank):
             return partial(self._late_pull, message, entry)
         chunk.seen[rank] = chunk.step
-        value, frame = value_for(chunk, entry)
+        value, frame = chunk.by_digest(entry) or value_for(chunk, entry)
         stored.count_pull(frame)
         self._out.value(sender, value, frame)
         return None
@@ -224,6 +235,13 @@ class Shard:
         for entry, frame in zip(message.entries, frames, strict=True):
             check_assignment(entry, frame, self.stored.get(entry.key), self._chunk_elements, needs_whole)
 
+    def _supply(self, sender: str, message: messages.Supply, frames: Sequence[Frame]) -> None:
+        if len(frames) != len(message.entries):
+            raise ProtocolError(f"supply of {len(message.entries)} chunks came with {len(frames)} frames")
+        for entry, frame in zip(message.entries, frames, strict=True):
+            self._supplies.add(entry.key, entry.chunk, frame)
+        self._out.done(sender, message.sequence)
+
     def _assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame]) -> Lack | None:
         pairs = zip(message.entries, frames, strict=True)
         waiting = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
@@ -247,15 +265,15 @@ class Shard:
         if stored is not None and entry.epoch < stored.latest_epoch:
             return True  # overtaken by a later assignment of the key
         dtype = named_dtype(entry.dtype, entry.key)
+        start, stop = chunk_range(entry.chunk, math.prod(entry.shape), self._chunk_elements)
+        value = self._supplies.value(entry, frame, stop - start)
         form = (entry.shape, dtype, entry.on_one_server)
         reshaped = stored is None or (stored.shape, stored.dtype, stored.on_one_server) != form
         if stored is None or reshaped:
             stored = self.stored[entry.key] = new_key(entry)
             follow(stored, self._policy)
             self.workers.add_key(entry.key)
-        value = np.frombuffer(frame, np.uint8).copy().view(dtype)
         master = value.astype(accumulator(dtype), copy=False)
-        start, _ = chunk_range(entry.chunk, stored.elements, self._chunk_elements)
         fresh = StoredChunk(entry.key, entry.chunk, start, master, value, entry.epoch, sequence)
         if chunk is not None:
             fresh.done, fresh.version = chunk.done, chunk.version + 1
@@ -296,6 +314,7 @@ class Shard:
         for entry in message.entries:
             if self._definitions.get(entry.key, entry).epoch <= entry.epoch:  # else it is a late repeat
                 self._definitions[entry.key] = entry
+                self._supplies.forget(entry.key)
                 self.workers.add_key(entry.key)
         self._changed = True
 

@@ -12,12 +12,21 @@ import numpy as np
 
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.sent_share import SentShare
-from kvstore.errors import ArrayError, ConfigError, KeyExistsError, KVStoreError, MismatchError, ProtocolError
-from kvstore.network.messages import AssignEntry, KeyEntry
+from kvstore.errors import (
+    ArrayError,
+    ConfigError,
+    KeyExistsError,
+    KeyNotInitializedError,
+    KVStoreError,
+    MismatchError,
+    ProtocolError,
+)
+from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Aggregate, Array
 from kvstore.terms import Frame, Key, Number, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
+from kvstore.values.digests import ZEROS, digest_of
 from kvstore.values.dtypes import named_dtype
 
 JOINT = -1
@@ -72,6 +81,7 @@ class StoredChunk:
     unsent: Array | None = None
     after_round: Callable[[], None] | None = None
     """Called after each round or push that was applied: a snapshot waits for one."""
+    _digest: tuple[int, str] = (0, "")  # a version, and the digest of its value
 
     @property
     def round(self) -> int:
@@ -82,6 +92,15 @@ class StoredChunk:
     def span(self) -> slice:
         """Where its elements are in the flat key."""
         return slice(self.start, self.start + self.value.size)
+
+    def by_digest(self, asked: ChunkEntry) -> tuple[ValueEntry, Frame] | None:
+        """Return an answer without payload to a pull with a digest, if the worker has the value or it is zeros."""
+        if not asked.digest:
+            return None
+        if self._digest[0] != self.version:
+            self._digest = self.version, digest_of(self.value)
+        digest = self._digest[1]
+        return (ValueEntry(asked, self.version, digest=digest), b"") if digest in (asked.digest, ZEROS) else None
 
     def start_counting(self, step: int) -> None:
         """Go on counting updates from `step`, as if no worker had pulled yet."""
@@ -178,6 +197,34 @@ class StoredKey:
         }
 
 
+class Supplies:
+    """Chunks that workers have sent ahead of rank 0's assignment, which names them by digest."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[Key, dict[int, Array]] = {}
+
+    def add(self, key: Key, chunk: int, frame: Frame) -> None:
+        self._chunks.setdefault(key, {})[chunk] = np.frombuffer(frame, np.uint8).copy()
+
+    def forget(self, key: Key) -> None:
+        self._chunks.pop(key, None)
+
+    def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
+        """Return the value that an assignment gives a chunk of so many elements.
+
+        Raises KeyNotInitializedError if it names a value that was not supplied.
+        """
+        dtype = named_dtype(entry.dtype, entry.key)
+        if not entry.digest:
+            return np.frombuffer(frame, np.uint8).copy().view(dtype)
+        if entry.digest == ZEROS:
+            return np.zeros(elements, dtype)
+        data = self._chunks.get(entry.key, {}).get(entry.chunk)
+        if data is None or data.size != elements * dtype.itemsize or digest_of(data) != entry.digest:
+            raise KeyNotInitializedError(f"chunk {entry.chunk} of key {entry.key!r} was not supplied", key=entry.key)
+        return data.view(dtype)
+
+
 MAX_ELEMENTS = 2**62
 
 
@@ -200,6 +247,8 @@ def check_assignment(
         raise ProtocolError(f"key {entry.key!r} of shape {entry.shape} has no chunk {entry.chunk}", key=entry.key)
     start, stop = chunk_range(entry.chunk, elements, chunk_elements)
     size = memoryview(frame).nbytes
+    if entry.digest and not size:
+        size = (stop - start) * dtype.itemsize
     if size != (stop - start) * dtype.itemsize:
         raise ProtocolError(
             f"chunk {entry.chunk} of key {entry.key!r} came with {size} bytes, {stop - start} elements of "

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.dist.assign import assignments, declarations
 from kvstore.dist.key import DistKey
 from kvstore.dist.operation import UNTIL_DEADLINE, Request
+from kvstore.dist.startup.assign import assignments, declarations
 from kvstore.dist.store import DistStore
 from kvstore.errors import ArrayError, PeerLostError
 from kvstore.network.messages import Assign, AssignEntry, Declare, KeyEntry

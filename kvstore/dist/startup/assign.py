@@ -16,7 +16,7 @@ of all answers, until the servers agree.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import structs
 
@@ -25,14 +25,18 @@ from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey, listed
 from kvstore.dist.operation import UNTIL_DEADLINE, Answer, Request
 from kvstore.dist.settings import to_all_servers
-from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.errors import KeyNotInitializedError, OperationTimeoutError, PeerLostError
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import AskStatus, Assign, AssignEntry, Declare
 from kvstore.network.wire import batched
 from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
 from kvstore.values.chunks import Placement
+from kvstore.values.digests import ZEROS, is_zero
 from kvstore.values.dtypes import NDArray, as_bytes_view
+
+Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
+"""By key and chunk, the digests of values that the servers got from other workers (`dist/startup/broadcast`)."""
 
 
 class Assigner:
@@ -48,10 +52,20 @@ class Assigner:
         self._message_bytes = config.message_bytes
         self._placement = Placement(config.num_servers)
 
-    def assign(self, values: Mapping[DistKey, Any]) -> None:
-        """Return once the servers have rank 0's values of the keys, and the keys know where they lie."""
-        if self._rank == 0 and self.entered:
-            self._give(values)
+    def place(self, keys: Iterable[DistKey]) -> None:
+        """Choose the servers of keys, if this rank gives the values. Keys that have a place keep it."""
+        if self._gives:
+            for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
+                key.first = self._placement.place(key.key, key.held_together)
+
+    @property
+    def _gives(self) -> bool:
+        return self._rank == 0 and self.entered
+
+    def assign(self, values: Mapping[DistKey, Any], supplied: Supplied | None = None) -> None:
+        """Return once the servers have rank 0's values (None: zeros) of the keys, and the keys know where they lie."""
+        if self._gives:
+            self._give(values, supplied)
         else:
             self._declare(list(values))
 
@@ -76,13 +90,17 @@ class Assigner:
             key.entered = True
         self.entered = True
 
-    def _give(self, values: Mapping[DistKey, Any]) -> None:
+    def _give(self, values: Mapping[DistKey, Any], supplied: Supplied | None) -> None:
         keys = list(values)
-        flats = [(key, host_view(value, key.key).reshape(-1)) for key, value in values.items()]
-        for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
-            key.first = self._placement.place(key.key, key.held_together)
+        flats = [
+            (key, None if value is None else host_view(value, key.key).reshape(-1)) for key, value in values.items()
+        ]
+        self.place(keys)
         what = f"value of {listed(keys)}"
-        self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
+        try:
+            self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
+        except KeyNotInitializedError:  # a supplier has failed
+            self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
         self._tell_servers(what, keys, defines=True)
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
@@ -129,15 +147,24 @@ class Assigner:
                 lost.add(server_address(error.rank))
 
 
-def assignments(values: Iterable[tuple[DistKey, NDArray]], message_bytes: int) -> Iterator[Request]:
-    """Yield the messages that bring rank 0's flat values to the servers. Chunks are copied as they are needed."""
+def assignments(
+    values: Iterable[tuple[DistKey, NDArray | None]], message_bytes: int, supplied: Supplied | None = None
+) -> Iterator[Request]:
+    """Yield the messages that bring rank 0's flat values to the servers. Chunks are copied as they are needed.
+
+    A digest stands for each chunk that is all zeros or `supplied`.
+    """
 
     def chunks() -> Iterator[tuple[str, AssignEntry, Frame]]:
         for key, flat in values:
             fields = structs.asdict(key.entry())
             for chunk in key.chunks:
-                frame = as_bytes_view(flat[key.part(chunk)].copy())
-                yield server_address(key.server(chunk)), AssignEntry(**fields, chunk=chunk), frame
+                frame: Frame = b""
+                if flat is None or is_zero(flat[key.part(chunk)]):
+                    digest = ZEROS
+                elif not (digest := (supplied or {}).get((key, chunk), "")):
+                    frame = as_bytes_view(flat[key.part(chunk)].copy())
+                yield server_address(key.server(chunk)), AssignEntry(**fields, chunk=chunk, digest=digest), frame
 
     for server, entries, frames in batched(chunks(), message_bytes):
         yield Request(server, Assign(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE), frames)

@@ -1,0 +1,1 @@
+"""How keys get their first values: `init` and `broadcast`."""

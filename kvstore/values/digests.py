@@ -1,0 +1,28 @@
+"""Digests of chunks, by which processes find that they hold the same bytes and need not send them."""
+
+from __future__ import annotations
+
+import hashlib
+
+import numpy as np
+
+from kvstore.values.dtypes import NDArray, as_bytes_view
+
+ZEROS = "zeros"
+"""The digest of a chunk of any size whose bytes are all zero."""
+
+
+def is_zero(chunk: NDArray) -> bool:
+    """Return whether all bytes of a flat, contiguous array are zero. Those of -0.0 are not."""
+    data = chunk.view(np.uint8)
+    return not (data[:64].any() or data.max(initial=0))
+
+
+def digest_of(chunk: NDArray) -> str:
+    """Return the SHA-256 of a flat, contiguous array's bytes, or `ZEROS`."""
+    return ZEROS if is_zero(chunk) else hashlib.sha256(as_bytes_view(chunk)).hexdigest()
+
+
+def combined(digests: list[str]) -> str:
+    """Return the digest of a key from those of its chunks."""
+    return hashlib.sha256(" ".join(digests).encode()).hexdigest()
