@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore.bindings import flat, mxnet_like
 from kvstore.errors import KVStoreError, NonFiniteError, OperationTimeoutError
-from tests.garbage import flat_memory
+from tests.cases.garbage import flat_memory
 from tests.kvstore.conftest import make_job
 from tests.kvstore.gossip.test_store import Job as GossipJob
 

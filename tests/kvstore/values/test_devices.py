@@ -8,8 +8,8 @@ import pytest
 import kvstore
 from kvstore.compression.registry import known_names
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError
+from tests.cases.garbage import flat_memory
 from tests.compression.conftest import cuda_files_on_host, cupy_or_skip
-from tests.garbage import flat_memory
 from tests.simulator import pretend_cupy
 
 __all__ = ["cuda_files_on_host"]
