@@ -194,13 +194,9 @@ class DistStore(KVStore):
             destinations = [Destination(key, targets[key.key]) for key in flats]
             avoid_overlap(destinations, list(flats.values()))
             own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
-
-            def finish() -> dict[Key, Any]:
-                return {destination.key.key: destination.finish() for destination in destinations}
-
-            handle = self._rounds.pull(destinations, priority, finish, own)
-        results: dict[Key, Any] = self._calls.wait(handle)
-        return results
+            handle = self._rounds.pull(destinations, priority, lambda: None, own)
+        self._calls.wait(handle)
+        return {destination.key.key: destination.finish() for destination in destinations}
 
     def set_value(self, key: Keys, value: Array = None) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
