@@ -45,7 +45,7 @@ def hand_over(path: str, arguments: list[str]) -> int:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(path)
         program = Path(arguments[0])
-        connection.sendall(b"+" if program.suffix == ".py" and "from peft" in program.read_text() else b"-")
+        connection.sendall(b"+" if program.suffix == ".py" and "from transformers" in program.read_text() else b"-")
         request = json.dumps([arguments, dict(os.environ), str(Path.cwd())]).encode()
         socket.send_fds(connection, [len(request).to_bytes(4, "big")], [0, 1, 2])
         connection.sendall(request)
@@ -69,9 +69,11 @@ def serve(listener: socket.socket) -> list[str]:
             assert sklearn and torch and kvstore
             gc.freeze()
         if connection.recv(1) == b"+":  # half as long again as PyTorch, and few programs need it
-            import peft
+            with suppress(ImportError):  # the program then says what it lacks
+                import peft
+                from transformers import AutoTokenizer
 
-            assert peft
+                assert peft and AutoTokenizer
         if os.fork() == 0:
             break
         connection.close()

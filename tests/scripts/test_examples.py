@@ -11,11 +11,12 @@ import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import save_file
+from safetensors.numpy import load_file, save_file
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
@@ -23,8 +24,12 @@ SMALL = {
     "lstm.py": ["--epochs", "2", "--warm", "1", "--steps", "4"],
     "transformer.py": ["25", "32"],
     "lora.py": ["10", "tiny"],
+    "finetune.py": ["book.txt", "--model", "tiny", "--steps", "10", "--lr", "0.01"],
 }
 MAX_LINES = 80
+FINETUNE = ROOT / "scripts" / "examples" / "finetune.py"
+PRETRAINED = "EleutherAI/pythia-14m"
+BOOK = "\n".join(topics.values())[:60_000]
 
 
 def run(*command: str, timeout: float = 300, kernels: str = "numpy", folder: Path = ROOT) -> str:
@@ -78,6 +83,15 @@ def write_language_model(folder: Path) -> None:
     save_file(weights, folder / "model.safetensors", {"format": "pt"})
 
 
+def need_hugging_face() -> None:
+    if not find_spec("peft"):  # to import it here would cost more than the example
+        pytest.skip("Hugging Face's peft is not installed: pip install '.[huggingface]' in a clone")
+
+
+def held_out_losses(output: str) -> list[float]:
+    return [float(loss) for loss in re.findall(r"held-out loss (\d+\.\d+)", output)]
+
+
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
     path = ROOT / "scripts" / "examples" / name
@@ -85,15 +99,21 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
     assert len(text.splitlines()) < MAX_LINES
     job = ["--gossip", "-n", "2"] if name == "gossip.py" else ["-n", "2", "-s", "2"]
     assert f"\nkvstore-server launch {' '.join(job)} -- python scripts/examples/{name}" in text
-    if "peft" in text:
-        if not find_spec("peft"):  # to import it here would cost more than the example
-            pytest.skip("Hugging Face's peft is not installed: pip install '.[huggingface]' in a clone")
+    if "transformers" in text:
+        need_hugging_face()
         write_language_model(tmp_path / "tiny")
+        (tmp_path / "book.txt").write_text(BOOK)
     launch = ["-m", "kvstore.server", "launch", *job, "--", *preloaded, str(path)]
     output = run(*launch, *SMALL.get(name, ["4"]), folder=tmp_path)
     if name == "lora.py":
         before, after = re.findall(r"loss (\d\.\d+) before, (\d\.\d+) after", output)[0]
         assert float(after) < float(before) - 0.02
+    elif name == "finetune.py":
+        before, after = held_out_losses(output)
+        assert after < before - 1
+        old, new = (load_file(tmp_path / folder / "model.safetensors") for folder in ("tiny", "finetuned"))
+        assert 0.01 < np.abs(new["transformer.wte.weight"] - old["wte.weight"]).max() < 0.1  # ten steps of Adam
+        assert (tmp_path / "finetuned" / "tokenizer_config.json").exists()
     elif name == "transformer.py":
         assert float(re.findall(r"step 25: loss (\d\.\d+)", output)[0]) < 4  # log(256) is what a guess costs
     elif name == "lstm.py":
@@ -101,6 +121,40 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
         assert float(second) < float(first) < 4.8  # log(128) is what a guess costs
     else:
         assert float(re.findall(r"accuracy (0\.\d+)", output)[0]) > 0.7
+
+
+def test_finetune_improves_a_pretrained_model_under_torchrun(preloaded: list[str], tmp_path: Path) -> None:
+    need_hugging_face()
+    import huggingface_hub
+
+    try:
+        huggingface_hub.snapshot_download(PRETRAINED, allow_patterns=["*.json", "*.safetensors"])
+    except Exception as error:  # the kind depends on the HTTP client and on where the connection fails
+        pytest.skip(f"{PRETRAINED} cannot be downloaded: {error}")
+    (tmp_path / "book.txt").write_text(BOOK)
+    torchrun = [*preloaded[1:], "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--no-python"]
+    arguments = ["book.txt", "--steps", "6", "--sync-every", "6"]
+    output = run(*torchrun, *preloaded, str(FINETUNE), *arguments, kernels="numba", folder=tmp_path)
+    before, after = held_out_losses(output)
+    assert after < before - 0.05 < 5  # an untrained model has a loss of 10.8
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["missing.txt"], "'missing.txt': No such file"),
+        (["short.txt"], "too short: 6 tokens, at least 8192 needed"),
+        (["short.txt", "--steps", "10", "--sync-every", "4"], "--steps 10 must be a multiple of --sync-every 4"),
+    ],
+)
+def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloaded: list[str], tmp_path: Path) -> None:
+    need_hugging_face()
+    write_language_model(tmp_path / "tiny")
+    (tmp_path / "short.txt").write_text("Short")
+    command = [*preloaded, str(FINETUNE), *arguments, "--model", "tiny"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    assert ended.returncode == 2 and message in ended.stderr, ended.stderr
+    assert not (tmp_path / "finetuned").exists()
 
 
 def test_the_page_about_hugging_face_shows_lines_of_the_example() -> None:

@@ -1,0 +1,78 @@
+"""Fine-tune a Hugging Face causal language model on a text file. Needs `pip install '.[huggingface]'` in a clone.
+
+kvstore-server launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt
+torchrun --nproc-per-node 2 scripts/examples/finetune.py book.txt --model distilbert/distilgpt2 --sync-every 20
+"""
+
+from typing import TextIO
+
+import click
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer, get_inverse_sqrt_schedule
+
+import kvstore
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
+
+LENGTH, HELD_OUT, WARMUP = 64, 64, 5  # tokens per sequence, sequences never trained on, warm-up steps
+
+
+def tokenize(text: str, name: str) -> tuple[torch.Tensor, torch.Tensor]:
+    tokens = AutoTokenizer.from_pretrained(name)(text, verbose=False).input_ids
+    if len(tokens) < 2 * HELD_OUT * LENGTH:
+        raise click.UsageError(f"the text is too short: {len(tokens)} tokens, at least {2 * HELD_OUT * LENGTH} needed")
+    sequences = torch.tensor(tokens).unfold(0, LENGTH, LENGTH)
+    sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
+    return sequences[HELD_OUT:], sequences[:HELD_OUT]
+
+
+def train_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, tokens: torch.Tensor) -> None:
+    optimizer.zero_grad()
+    model.train()(tokens, labels=tokens).loss.backward()
+    if isinstance(optimizer, DistributedOptimizer):
+        optimizer.synchronize()  # so that the averaged gradients are clipped
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+
+
+def evaluate(model: torch.nn.Module, data: torch.Tensor) -> float:
+    with torch.no_grad():
+        return float(sum(model.eval()(part, labels=part).loss * len(part) for part in data.split(2)) / len(data))
+
+
+@click.command(context_settings={"show_default": True})
+@click.argument("text", type=click.File(encoding="utf-8", errors="replace"))
+@click.option("--model", "name", default="EleutherAI/pythia-14m", help="A name on the Hub, or a folder.")
+@click.option("--steps", type=click.IntRange(1), default=200)
+@click.option("--batch", type=click.IntRange(1), default=2, help="Sequences per worker and step.")
+@click.option("--lr", type=click.FloatRange(0, min_open=True), default=5e-5, help="Peak learning rate.")
+@click.option("--sync-every", type=click.IntRange(1), default=1, help="1: compressed gradients. More: LocalSteps.")
+@click.option("--out", type=click.Path(file_okay=False, writable=True), default="finetuned", help="Where to save.")
+def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every: int, out: str) -> None:
+    if steps % sync_every:
+        raise click.UsageError(f"--steps {steps} must be a multiple of --sync-every {sync_every}")
+    data, held_out = tokenize(text.read(), name)
+    kv = kvstore.create("dist_sync")
+    device = f"cuda:{kv.local_rank % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
+    torch.set_flush_denormal(True)  # denormal numbers slow a CPU down severalfold
+    model = AutoModelForCausalLM.from_pretrained(name).float().to(device)
+    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
+    schedule = get_inverse_sqrt_schedule(optimizer, WARMUP)
+    local = LocalSteps(model, kvstore=kv, sync_every=sync_every) if sync_every > 1 else None
+    if local is None:
+        optimizer = DistributedOptimizer(optimizer, model.named_parameters(), kv, {"type": "auto"})
+    batches = data[kv.rank :: kv.num_workers].split(batch)
+    for step in range(steps):
+        if kv.rank == 0 and step % 50 == 0:
+            print(f"step {step}: held-out loss {evaluate(model, held_out.to(device)):.4f}", flush=True)
+        train_step(model, optimizer, batches[step % len(batches)].to(device))
+        schedule.step()
+        if local is not None:
+            local.step()
+    if kv.rank == 0:
+        model.save_pretrained(out)
+        AutoTokenizer.from_pretrained(name).save_pretrained(out)
+        print(f"step {steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}, saved in {out}")
+
+
+if __name__ == "__main__":
+    main()
