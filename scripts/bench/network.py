@@ -14,6 +14,7 @@ import os
 import selectors
 import struct
 import subprocess
+import sys
 import threading
 import time
 from collections import deque
@@ -21,10 +22,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from kvstore.errors import KVStoreError
 
 HUB_ADDRESS = "10.77.0.1"
+FIRST = "10.77.0.10"
+"""The address of worker 0's host, where the scheduler runs too."""
 _NAMESPACES = Path("/run/netns")
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
@@ -100,6 +104,62 @@ def made(network: Network) -> Iterator[None]:
     finally:
         for name in [network.hub, *(network.host(rank) for rank in range(network.workers))]:
             subprocess.run(["ip", "netns", "delete", name], capture_output=True, check=False)
+
+
+class Hosts:
+    """Starts the processes of a job on the hosts of a network. `variables` are added to their environment."""
+
+    def __init__(self, network: Network, **variables: str) -> None:
+        self.started: list[subprocess.Popen[str]] = []
+        self._network = network
+        self._environment = {
+            **os.environ, "GLOO_SOCKET_IFNAME": "uplink", "OMP_NUM_THREADS": "1",
+            "KVSTORE_INSECURE": "" if "KVSTORE_SECRET" in os.environ else "1", "KVSTORE_TIMEOUT": "600",
+            "DMLC_PS_ROOT_URI": FIRST, "DMLC_PS_ROOT_PORT": "9091", "DMLC_NUM_WORKER": str(network.workers),
+            "DMLC_NUM_SERVER": str(network.workers), **variables,
+        }  # fmt: skip
+
+    def start_servers(self) -> list[subprocess.Popen[str]]:
+        """Start the scheduler and a server on each host; return the servers."""
+        command = [sys.executable, "-m", "kvstore.server"]
+        self._start(0, [*command, "scheduler"])
+        return [self._start(host, [*command, "server"]) for host in range(self._network.workers)]
+
+    def start_worker(self, rank: int, command: Sequence[str]) -> subprocess.Popen[str]:
+        """Start a worker on its host, with pipes for its input and output."""
+        return self._start(rank, command, {"DMLC_WORKER_ID": str(rank)}, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+
+    def _start(
+        self, host: int, command: Sequence[str], variables: dict[str, str] | None = None, **pipes: Any
+    ) -> subprocess.Popen[str]:
+        with inside(self._network.host(host)):
+            self.started.append(
+                subprocess.Popen(command, env=self._environment | (variables or {}), text=True, **pipes)
+            )
+        return self.started[-1]
+
+
+@contextmanager
+def hosts(network: Network, **variables: str) -> Iterator[Hosts]:
+    """Yield `Hosts`, and kill what it started at the end."""
+    job = Hosts(network, **variables)
+    try:
+        yield job
+    finally:
+        for process in job.started:
+            process.kill()
+        for process in job.started:
+            process.wait()
+            for pipe in filter(None, (process.stdin, process.stdout)):
+                with suppress(BrokenPipeError):
+                    pipe.close()
+
+
+def traffic(process: int | str = "thread-self") -> tuple[int, int]:
+    """Bytes that the host of a process, by default of the caller, has received and sent."""
+    line = next(line for line in Path(f"/proc/{process}/net/dev").read_text().splitlines() if "uplink" in line)
+    numbers = line.split(":")[1].split()
+    return int(numbers[0]), int(numbers[8])
 
 
 def _taps(network: Network) -> list[tuple[int, int]]:

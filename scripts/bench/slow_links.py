@@ -39,25 +39,16 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.bindings.torch import LocalSteps
 from scripts.accuracy.both_ways import batches, images, perceptron
-from scripts.bench.network import Network, execute, inside, made
+from scripts.bench.network import FIRST, Network, execute, hosts, made, traffic
 from scripts.bench.systems import EVERY, MODELS, SYSTEMS, OnlyWeights, System, Training, sgd
 
 WARM = 3
 """Rounds that are not timed: DDP makes its buckets anew, PowerSGD starts after two, kernels are loaded."""
 SEEN_EVERY = 10
 """Steps between two models whose accuracy is found out, where workers exchange at every step."""
-FIRST = "10.77.0.10"
-"""The address of worker 0's host, where the scheduler runs too."""
 
 
 # --- one worker -------------------------------------------------------------------------------------------------------
-
-
-def traffic() -> tuple[int, int]:
-    """Bytes that this host has received and sent."""
-    line = next(line for line in Path("/proc/thread-self/net/dev").read_text().splitlines() if "uplink" in line)
-    numbers = line.split(":")[1].split()
-    return int(numbers[0]), int(numbers[8])
 
 
 def wait_for_limits() -> None:
@@ -165,32 +156,10 @@ def job(network: Network, commands: Sequence[list[str]], servers: bool = True) -
     """The workers, each started by its command on a host of its own, with scheduler and servers; all are ended at the
     end.
     """
-    workers = len(commands)
-    environment = {
-        **os.environ, "GLOO_SOCKET_IFNAME": "uplink", "OMP_NUM_THREADS": "1",
-        "KVSTORE_INSECURE": "" if "KVSTORE_SECRET" in os.environ else "1", "KVSTORE_TIMEOUT": "600",
-        "DMLC_PS_ROOT_URI": FIRST, "DMLC_PS_ROOT_PORT": "9091", "DMLC_NUM_WORKER": str(workers),
-        "DMLC_NUM_SERVER": str(workers),
-    }  # fmt: skip
-    server = [sys.executable, "-m", "kvstore.server"]
-    started: list[subprocess.Popen[str]] = []
-
-    def start(host: int, command: list[str], **pipes: Any) -> None:
-        with inside(network.host(host)):
-            started.append(subprocess.Popen(command, env=environment, text=True, **pipes))
-
-    try:
+    with hosts(network) as started:
         if servers:
-            start(0, [*server, "scheduler"])
-            for host in range(workers):
-                start(host, [*server, "server"])
-        for rank, command in enumerate(commands):
-            start(rank, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        yield started[-workers:]
-    finally:
-        for process in started:
-            process.kill()
-            process.wait()
+            started.start_servers()
+        yield [started.start_worker(rank, command) for rank, command in enumerate(commands)]
 
 
 def run(name: str, rate: float, options: dict[str, Any]) -> list[dict[str, Any]]:

@@ -1,0 +1,93 @@
+"""One worker of the fine-tuning benchmark: the training of scripts/examples/finetune.py, with one of the systems.
+
+It carries out the driver's orders, a line of JSON each, and answers each with a line. The driver keeps the time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+import transformers
+from safetensors.torch import load_file
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
+
+import kvstore
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
+from scripts.bench.finetune.results import Settings
+from scripts.bench.network import FIRST
+from scripts.bench.systems import ONE_BUCKET
+from scripts.examples.finetune import WARMUP, evaluate, train_step
+
+
+class Worker:
+    """Its public methods are the orders. `tokens`: a safetensors file with the training and held-out sequences."""
+
+    def __init__(self, system: str, rank: int, workers: int, settings: Settings, tokens: str) -> None:
+        self._system, self._rank, self._workers, self._settings = system, rank, workers, settings
+        sequences = load_file(tokens)
+        self._batches = sequences["train"][rank::workers].split(settings.batch)
+        self._held_out = sequences["held_out"][rank::workers]
+        self._model = self._wrapped = transformers.AutoModelForCausalLM.from_pretrained(settings.model).float()
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), settings.lr, fused=True)
+        self._schedule = transformers.get_inverse_sqrt_schedule(self._optimizer, WARMUP)
+        self._after_step: Callable[[], object] = lambda: None
+        self._steps = 0
+        torch.manual_seed(1000 * settings.seed + rank)  # for dropout
+
+    def start(self, options: dict[str, int]) -> None:
+        """Join the other workers and agree on the initial weights."""
+        if self._system == "optimizer":
+            kv, parameters = kvstore.create("dist_sync"), self._model.named_parameters()
+            self._optimizer = DistributedOptimizer(self._optimizer, parameters, kv, {"type": "auto"})
+        elif self._system == "local":
+            self._after_step = LocalSteps(self._model, sync_every=options["sync_every"]).step
+        elif self._system != "single":
+            self._wrap_in_ddp(options)
+
+    def train(self, until: int) -> None:
+        for step in range(self._steps, until):
+            train_step(self._wrapped, self._optimizer, self._batches[step % len(self._batches)])
+            self._schedule.step()
+            self._after_step()
+        self._steps = until
+
+    def evaluate(self) -> float:
+        """Return the summed loss of this worker's share of the held-out sequences."""
+        return evaluate(self._model, self._held_out) * len(self._held_out)
+
+    def _wrap_in_ddp(self, options: dict[str, int]) -> None:
+        dist.init_process_group("gloo", init_method=f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
+        bucket = ONE_BUCKET if self._system == "powersgd" else None
+        self._wrapped = torch.nn.parallel.DistributedDataParallel(self._model, bucket_cap_mb=bucket)
+        if self._system == "fp16":
+            self._wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        elif self._system == "powersgd":
+            state = powersgd.PowerSGDState(None, matrix_approximation_rank=options["rank"], start_powerSGD_iter=2)
+            self._wrapped.register_comm_hook(state, powersgd.powerSGD_hook)
+        elif self._system == "hook":
+            self._wrapped.register_comm_hook(None, codec_hook())
+
+
+def main(system: str, rank: str, workers: str, settings: str, tokens: str) -> None:
+    answers = os.fdopen(os.dup(1), "w", buffering=1)
+    os.dup2(2, 1)  # what libraries print is no answer
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    torch.set_flush_denormal(True)
+    worker = Worker(system, int(rank), int(workers), msgspec.json.decode(settings, type=Settings), tokens)
+    orders: dict[str, Callable[..., Any]] = {"start": worker.start, "train": worker.train, "evaluate": worker.evaluate}
+    for line in sys.stdin:
+        order, *arguments = json.loads(line)
+        print(json.dumps(orders[order](*arguments)), file=answers)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
