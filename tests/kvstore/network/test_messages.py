@@ -51,7 +51,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
 
 @pytest.mark.parametrize("cls", TYPES, ids=lambda cls: cls.__name__)
 def test_every_message_comes_back_equal(cls: type) -> None:
-    @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True)
+    @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
     @given(values(msgspec.inspect.type_info(cls)))
     def check(message: Any) -> None:
         back, payload = WIRE.decode(WIRE.encode(message, [b"abc", memoryview(b"")]))
