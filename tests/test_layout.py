@@ -67,7 +67,6 @@ LARGE_FOLDERS = (
     ".",  # tools and code hosts look for their files at the root
     "kvstore",  # it has an entry for each name in `LAYERS`, and users import these names
     "compression/kernels/cuda",  # each family of kernels has two files: the source and its launcher
-    "tests",  # it mirrors the folders of the root, and has what they share
     "tests/compression/golden",  # it holds recorded data, in a folder for each codec
 )
 
