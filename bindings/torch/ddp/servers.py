@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
 
 import torch
@@ -45,6 +46,7 @@ def comm_hook(
     keys = {True: BindingKeys(store)} if names.exempt else {}  # by whether they are exempt
     keys[False] = BindingKeys(store, propagating(compression_params))
     in_store: set[str] = set()
+    on_device = _DeviceBuckets()
 
     def hook(state: Any, bucket: Any) -> Any:
         flat, gradients = names.read(bucket)
@@ -59,7 +61,10 @@ def comm_hook(
                 in_store.update(new)
                 # Later buckets are those of the front layers, which the next forward pass needs first.
                 handles.append(binding.exchange_async(chosen, priority=bucket.index()))
-        return _future(handles, bucket.buffer(), 1 if store.average else store.num_workers)
+        divisor = 1 if store.average else store.num_workers
+        if flat.is_cpu:
+            return _future(handles, bucket.buffer(), divisor)
+        return on_device.future(handles, bucket.buffer(), divisor, bucket.is_last())
 
     hook.__annotations__ = {}  # DDP compares annotations with its own types, and fails where they are text
     return hook
@@ -67,7 +72,7 @@ def comm_hook(
 
 def _future(handles: list[Handle], buffer: Tensor, divisor: int) -> Any:
     """Return a future of the buffer's mean. It is chained by `then`, because DDP sees only errors raised there."""
-    ended: Any = Future(devices=[buffer.device] if buffer.is_cuda else None)
+    ended: Any = Future()
     first, last = handles[0], handles[-1]  # there are one or two
 
     def finish(_: object) -> Tensor:
@@ -78,3 +83,37 @@ def _future(handles: list[Handle], buffer: Tensor, divisor: int) -> Any:
     result = ended.then(finish)
     first.add_done_callback(lambda _: last.add_done_callback(lambda _: ended.set_result(None)))
     return result
+
+
+class _DeviceBuckets:
+    """Completes the futures of buckets on a device at the end of backward, in its thread and on its stream."""
+
+    def __init__(self) -> None:
+        self._pending: deque[tuple[list[Handle], Tensor, int, Any]] = deque()
+
+    def future(self, handles: list[Handle], buffer: Tensor, divisor: int, last: bool) -> Any:
+        """As `_future`. For the `last` bucket of a step, it waits until all futures are complete."""
+        written: Any = Future(devices=[buffer.device] if buffer.is_cuda else None)
+
+        def checked(_: object) -> Tensor:
+            for handle in handles:
+                handle.wait(0)
+            return buffer
+
+        result = written.then(checked)
+        for handle in handles:
+            handle.claim()
+        self._pending.append((handles, buffer, divisor, written))
+        if last:
+            self._complete()
+        elif torch._C._current_graph_task_id() != -1:  # under `ddp.join()`, hooks are called outside backward too
+            # With `skip_all_reduce_unused_params` the last bucket may never come. This runs before DDP's own callback.
+            torch.autograd.Variable._execution_engine.queue_callback(self._complete)
+        return result
+
+    def _complete(self) -> None:
+        while self._pending:
+            handles, buffer, divisor, written = self._pending.popleft()
+            for handle in handles:
+                handle.join()  # the store's deadline ends this wait, and `checked` raises its error
+            written.set_result(buffer.div_(divisor))  # on CUDA, later users of the buffer wait for this stream

@@ -6,12 +6,14 @@ import sys
 import pytest
 
 PROGRAM = """
-import contextlib, pytest, torch, kvstore
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer
+import contextlib, unittest.mock, pytest, torch, kvstore
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer, comm_hook
 from tests.kvstore.conftest import Job
 from tests.simulator import pretend
 
 device = pretend.install() if DEVICE == "pretend" else torch.device(DEVICE)
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+groups = [torch.distributed.new_group([0]) for _ in range(2)]
 job, second_job = Job(), Job()
 for each in (job, second_job):
     each.start(2, 1, "dist_sync", {"timeout": 60.0, "transport": "tcp"}, False)
@@ -26,7 +28,7 @@ def model(where):
 
 def backward(net, kv):
     inputs = torch.randn(4, 300, generator=torch.Generator().manual_seed(kv.rank))
-    output = net(inputs.to(net[0].weight.device))
+    output = net(inputs.to(next(net.parameters()).device))
     (output * output).sum().backward()
 
 
@@ -73,6 +75,22 @@ def train_by_others(kv, where):
     return weights(net)
 
 
+def train_by_hook(kv, where, **options):
+    # Each rank has a process group of its own, so only the store averages. The ranks must not share autograd's thread.
+    torch.autograd.set_multithreading_enabled(False)
+    net, optimizer = model(where)
+    if "find_unused_parameters" in options:
+        net.register_parameter("front", torch.nn.Parameter(torch.zeros(300, 300, device=where)))
+    ddp = torch.nn.parallel.DistributedDataParallel(net, process_group=groups[kv.rank], bucket_cap_mb=0.1, **options)
+    ddp.register_comm_hook(None, comm_hook(kv))
+    for _ in range(3):
+        optimizer.zero_grad()
+        backward(ddp, kv)
+        clip(net)
+        optimizer.step()
+    return weights(net)
+
+
 with contextlib.closing(job), contextlib.closing(second_job):
     with pretend.counting() as counts:
         first, second = job.parallel(lambda kv: train(kv, device))
@@ -80,13 +98,24 @@ with contextlib.closing(job), contextlib.closing(second_job):
     torch.testing.assert_close(first, job.parallel(lambda kv: train(kv, "cpu"))[0], rtol=1e-3, atol=1e-5)
     with pretend.counting() as more:
         first, second = job.parallel(lambda kv: train_by_others(kv, device))
+        assert torch.equal(first, second)
+        first, second = job.parallel(lambda kv: train_by_hook(kv, device))
+    expected, _ = job.parallel(lambda kv: train_by_hook(kv, "cpu"))
     assert torch.equal(first, second)
+    torch.testing.assert_close(first, expected, rtol=1e-3, atol=1e-5)
+    # These options need pinned memory, which the pretend device lacks. So CPU tensors take the hook's path for devices.
+    with unittest.mock.patch.object(torch.Tensor, "is_cpu", False):
+        skipping = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+        for options in ({"static_graph": True}, skipping):
+            for found in job.parallel(lambda kv: train_by_hook(kv, "cpu", **options)):
+                torch.testing.assert_close(found[-3:], expected)
     ours = {kv._thread._thread.name for kv in job.stores}
     if DEVICE == "pretend":
         assert counts.to_device and more.to_device and not ours & (counts.threads | more.threads)
 
 with kvstore.create("device") as kv:  # it writes the sums during backward
     train(kv, device)
+torch.distributed.destroy_process_group()
 """
 
 
