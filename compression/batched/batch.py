@@ -7,6 +7,7 @@ Slots decode to the same bits here as in the other backends. Encoding gives the 
 - A device without float64 (Apple's MPS) computes norms and scales in float32. Scales then differ in their last bits,
   and a value close to a boundary may get the neighbouring code or threshold.
 - A chunk so small that only left-out rows could make `balanced` shrink it is always sent uncompressed.
+- In an uncompressed chunk, -0.0 becomes 0.0 if and only if a residual is given.
 
 A device that flushes subnormal numbers to zero (MPS) also does so in what it decodes.
 """
