@@ -192,8 +192,8 @@ def test_clipping_as_horovods_users_do(make_job: Any, regression: Any) -> None:
     assert torch.equal(first, second)
 
 
-@pytest.mark.parametrize(("kind", "bits"), [("SGD", 2), ("Adam", 4), ("AdamW", 4)])
-def test_auto_takes_as_many_bits_as_the_optimizer_needs(make_job: Any, kind: str, bits: int) -> None:
+@pytest.mark.parametrize("kind", ["SGD", "AdamW"])
+def test_auto_takes_two_bits_with_any_optimizer(make_job: Any, kind: str) -> None:
     store = make_job(1, 1).stores[0]
     net = torch.nn.Linear(128, 128, bias=False)
     inner = getattr(torch.optim, kind)(net.parameters(), lr=0.1)
@@ -201,7 +201,7 @@ def test_auto_takes_as_many_bits_as_the_optimizer_needs(make_job: Any, kind: str
     net(torch.ones(4, 128)).sum().backward()
     optimizer.step()
     moved = store.stats()["total"]
-    assert moved["sent_bytes"] * 8 / 128**2 == pytest.approx(bits, abs=0.1)
+    assert moved["sent_bytes"] == 128**2 // 4 + 4 * 4 + 260, "codes, scales of blocks, of rows and columns"
     assert moved["pulled_bytes"] > 0
 
 

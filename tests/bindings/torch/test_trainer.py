@@ -323,11 +323,13 @@ def test_bindings_share_a_store_but_for_its_optimizer(regression: Any) -> None:
         Trainer(regression.model(), torch.optim.SGD, {}, alone)
 
 
-@pytest.mark.parametrize(("kind", "bits"), [("SGD", 2), ("Adam", 4)])
-def test_auto_takes_as_many_bits_as_the_optimizer_needs(make_job: Any, kind: str, bits: int) -> None:
+@pytest.mark.parametrize("kind", ["SGD", "AdamW"])
+def test_auto_takes_two_bits_with_any_optimizer(make_job: Any, kind: str) -> None:
     store = make_job(1, 1).stores[0]
     net = torch.nn.Linear(128, 128, bias=False)
     trainer = Trainer(net, getattr(torch.optim, kind), {"lr": 0.1}, store, {"type": "auto"})
     net(torch.ones(4, 128)).sum().backward()
     trainer.step()
-    assert store.stats()["total"]["sent_bytes"] * 8 / 128**2 == pytest.approx(bits, abs=0.1)
+    assert store.stats()["total"]["sent_bytes"] == 128**2 // 4 + 4 * 4 + 260, (
+        "codes, scales of blocks, of rows and columns"
+    )

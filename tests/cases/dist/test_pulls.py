@@ -20,7 +20,7 @@ CHUNKS = {"KVSTORE_CHUNK_ELEMENTS": "4096"}
 def train(kv: Any, numbers: range) -> list[str]:
     """Rounds of two keys; returns what each round gave, as text. Users change what they pulled."""
     found: list[str] = []
-    out: dict[str, Any] = {"w": np.zeros((100, 100), np.float32), "h": np.zeros(5000, np.float16)}
+    out: dict[str, Any] = {"w": np.zeros((100, 100), np.float32), "h": np.zeros((50, 100), np.float16)}
     for number in numbers:
         for name, value in out.items():
             gradient = np.random.default_rng([kv.rank, number]).standard_normal(value.shape).astype(value.dtype)
@@ -36,7 +36,7 @@ def rounds_before_and_after_a_save(path: str, optimizer: bool) -> Any:
             kv.set_optimizer("adam", learning_rate=0.01)
         kv.set_gradient_compression({"type": "2bit", "pull": "auto"})
         kv.init("w", np.ones((100, 100), np.float32))
-        kv.init("h", np.ones(5000, np.float16))
+        kv.init("h", np.ones((50, 100), np.float16))
         first = kv.pull("w")
         found = train(kv, range(1, 4))
         kv.save(path)
@@ -57,7 +57,7 @@ def rounds_after_a_load(path: str) -> Any:
     with kvstore.create("dist_sync") as kv:
         kv.set_gradient_compression({"type": "2bit", "pull": "auto"})
         kv.init("w", np.zeros((100, 100), np.float32))
-        kv.init("h", np.zeros(5000, np.float16))
+        kv.init("h", np.zeros((50, 100), np.float16))
         kv.load(path)
         return train(kv, range(4, 7))
 

@@ -22,7 +22,7 @@ Array = np.ndarray[Any, Any]
 SHAPE = (20, 30)  # 10 chunks of 64 elements, the last one shorter
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.01, duplicate=0.05)
 SEEDS = 6 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 40
-PULLS = {"type": "2bit", "pull": "auto"}
+PULLS = {"type": "2bit", "pull": "eden"}
 """The codec of pushes is given with each push here."""
 ROUNDS = 12
 
@@ -175,12 +175,32 @@ def test_values_are_encoded_once_for_all_workers(make_cluster: MakeCluster, monk
     assert len(encoded) == 2 * 3 * 10
 
 
-def test_values_do_not_depend_on_the_number_of_servers(make_cluster: MakeCluster) -> None:
+@pytest.mark.parametrize("optimizer", [True, False])
+def test_with_auto_rows_without_a_gradient_stay_exact(make_cluster, optimizer):
+    """A sum has no trace of the rows of earlier rounds, and an optimizer's value changes in no other rows."""
+    cluster = make_cluster(workers=2, servers=2)
+    if optimizer:
+        cluster.set_optimizer("adam", learning_rate=0.1)
+    cluster.set_compression({"type": "auto"})
+    cluster.init("w", np.ones(SHAPE, np.float32))
+    cluster.pull_all("w")
+    for row in (3, 8, 17):
+        one_row = gradient(0, row) * (np.arange(20) == row)[:, None]
+        before = pulled_bytes(cluster)
+        cluster.wait([worker.push("w", one_row) for worker in cluster.workers])
+        value = cluster.pull_all("w")[1].reshape(SHAPE)
+        changed = np.flatnonzero((value != (1 if optimizer else 0)).any(axis=1)).tolist()
+        assert changed == ([seen for seen in (3, 8, 17) if seen <= row] if optimizer else [row])
+        assert pulled_bytes(cluster) - before < 2 * 2400 / 16
+
+
+@pytest.mark.parametrize("pull", ["eden", "auto"])
+def test_values_do_not_depend_on_the_number_of_servers(make_cluster: MakeCluster, pull: str) -> None:
     found = set()
     for servers in (1, 2, 3):
         cluster = make_cluster(workers=2, servers=servers)
         cluster.set_optimizer("adam", learning_rate=0.1)
-        cluster.set_compression(PULLS)
+        cluster.set_compression({**PULLS, "pull": pull})
         cluster.init("w", np.zeros(SHAPE, np.float32))
         found.add(train(cluster, range(1, 4)).tobytes())
     assert len(found) == 1
