@@ -7,7 +7,7 @@
 | `reducer` | runs the all-reduce of one flat tensor after another in a background thread |
 | `plan` | cuts gradients into pieces, and assigns each piece to the rank that sums it |
 | `all_reduce` | the order of encoding, collectives and decoding |
-| `host` | encodes and decodes pieces in host memory |
+| `host`, `device` | encode and decode pieces in host memory, or on the gradients' device |
 | `channel` | the collectives |
 | `state` | the format of `state_dict` |
 """

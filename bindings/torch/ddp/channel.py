@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from torch import Tensor
 
@@ -95,8 +96,13 @@ def begin_connecting(group: Any, device: torch.device) -> Callable[[], Channel]:
     """Return a function that connects the ranks of `group` by a new channel; call it in any thread.
 
     This issues one collective on `group`, without waiting for it: rank 0 broadcasts a random name, so that the channel
-    meets no keys of an earlier channel or an earlier run in the store. `device` is one whose tensors the group takes.
+    meets no keys of an earlier channel or an earlier run in the store. `device` holds the gradients.
     """
+    backends = dist.get_backend_config(group)
+    if f"{device.type}:" not in backends:
+        if "cpu:" not in backends:
+            raise refused("process_group", f"one with the backends {backends!r}", f"one that takes tensors of {device}")
+        device = HOST
     rank, world_size, nccl = group.rank(), group.size(), uses_nccl(group, device)
     options = getattr(group._get_backend(device), "options", None)  # some backends of third parties have none
     timeout = getattr(options, "_timeout", dist.default_pg_timeout)

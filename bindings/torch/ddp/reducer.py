@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,11 +13,13 @@ from typing import Any
 import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
 from kvstore.bindings.torch.ddp.channel import Channel, begin_connecting
+from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
 from kvstore.bindings.torch.ddp.host import HostCoder
 from kvstore.bindings.torch.ddp.plan import Gradient, Piece, Plan, segments
 from kvstore.bindings.torch.ddp.state import Memory, Saved
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression, propagating
+from kvstore.compression.batched.slots import supports
 from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, policy_to_json, warm_up
 from kvstore.compression.registry import make_codec
@@ -56,7 +59,10 @@ class Reducer:
         self._connect: Callable[[], Channel] | None = None
         self._channel: Channel | None = None
         self._streams: dict[torch.device, Any] = {}
+        self._batches = Batches()
+        self._warm = False
         self._agreed = False
+        self._all_on_devices = False
         self._failure: KVStoreError | None = None
 
     @property
@@ -120,10 +126,15 @@ class Reducer:
         channel = self._open()
         pieces = self._plan.next_round(gradients)
         if not self._agreed:
-            self._agree(channel, pieces)
-        values = flat.cpu()
-        coder: Coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
-        least = max(flat.numel() / _SEGMENTS, _LEAST_SEGMENT)
+            self._agree(channel, pieces, flat.device)
+        coder: Coder
+        if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
+            values, least = flat, math.inf
+            coder = DeviceCoder(flat, self._memory, self._batches, self._rank, channel.world_size)
+        else:
+            values, least = flat.cpu(), max(flat.numel() / _SEGMENTS, _LEAST_SEGMENT)
+            self._warm_up()
+            coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
         all_reduce(segments(pieces, channel.world_size, least), coder, channel)
         if values is not flat:
             flat.copy_(values)
@@ -132,21 +143,27 @@ class Reducer:
     def _open(self) -> Channel:
         if self._channel is None:
             assert self._connect is not None
-            warm_up(self._policy, announce=self._rank == 0)
             self._channel = self._connect()
             weakref.finalize(self, self._channel.close)
         return self._channel
 
-    def _agree(self, channel: Channel, pieces: Sequence[Piece]) -> None:
+    def _warm_up(self) -> None:
+        if not self._warm:
+            warm_up(self._policy, announce=self._rank == 0)
+            self._warm = True
+
+    def _agree(self, channel: Channel, pieces: Sequence[Piece], device: torch.device) -> None:
         """Compare settings and plans with all ranks: a difference would garble gradients, or abort the process."""
         plan = [(piece.key, piece.n, piece.owner, piece.params.type, piece.round) for piece in pieces]
         own = [zlib.crc32(text.encode()) >> 1 for text in (policy_to_json(self._policy), repr(plan))]
-        for rank, (settings, planned) in enumerate(channel.start_numbers([own] * channel.world_size)()):
+        found = channel.start_numbers([[*own, device.type != "cpu"]] * channel.world_size)()
+        for rank, (settings, planned, _) in enumerate(found):
             if [settings, planned] != own:
                 what = "compression_params" if settings != own[0] else "parameters, `exempt` patterns or loaded states"
                 text = f"rank {rank} and rank {self._rank} have different {what}: they must be the same on every rank"
                 raise MismatchError(text, rank=rank)
-        self._agreed = True
+        # The two coders frame their messages differently, so all ranks use the host's if one has to.
+        self._agreed, self._all_on_devices = True, all(on_device for _, _, on_device in found)
 
     @contextmanager
     def _on_stream(self, device: torch.device, ready: Any) -> Iterator[None]:

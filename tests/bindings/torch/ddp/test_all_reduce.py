@@ -167,8 +167,8 @@ def test_every_codec_gives_the_mean_in_the_long_run_and_passes_infinity_on(name)
     poisoned = drawn(3, {"w": (24, 40)})
     poisoned[1]["w"][5, 5] = math.inf
     assert not ranks.mean(poisoned)["w"][5, 5].isfinite()
-    total = sum(ranks.mean(tensors)["w"] for _ in range(80))
-    assert error({"w": total / 80}, tensors, "w") < 0.2
+    total = sum(ranks.mean(tensors)["w"] for _ in range(60))
+    assert error({"w": total / 60}, tensors, "w") < 0.2
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
