@@ -14,9 +14,12 @@ trainer.train()
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from typing import Any
 
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.parameters import Source
 from kvstore.errors import ConfigError
 from kvstore.optimizer.outer import sync_interval
 
@@ -29,6 +32,13 @@ except ImportError as error:
     ) from error
 
 _log = logging.getLogger("kvstore")
+
+
+class _TrainedOnly(LocalSteps):
+    """Leaves the frozen base model alone at the start: every worker has loaded it."""
+
+    def _share_fixed(self, model: Source) -> None:
+        pass
 
 
 class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers is not read by mypy
@@ -50,8 +60,6 @@ class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers
             ConfigError: the Trainer runs in a process group, which exchanges gradients in every step already. Else as
                 `kvstore.bindings.torch.LocalSteps`.
         """
-        from kvstore.bindings.torch import LocalSteps
-
         if args.world_size > 1:
             raise ConfigError(
                 f"this Trainer shares each step with {args.world_size - 1} other processes already: start workers that "
@@ -62,8 +70,16 @@ class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers
                 "each worker ends with %d steps of its own after the last round: let max_steps, now %d, be a multiple "
                 "of sync_every, %d", state.max_steps % self._every, state.max_steps, self._every,
             )  # fmt: skip
-        trained = [(name, parameter) for name, parameter in model.named_parameters() if parameter.requires_grad]
-        self._local = LocalSteps(trained, self._every, **self._settings)
+        if self._local is not None:  # a second call of train(), perhaps of another Trainer
+            self._local.rebind(model)
+            return
+        self._local = _TrainedOnly(model, self._every, **self._settings)
+        with contextlib.suppress(ConfigError):  # workers that were started by hand have no local rank
+            if getattr(args, "n_gpu", 0) > 1 and self._local.kvstore.local_rank > 0:
+                _log.warning(
+                    "several workers on this machine each use all %d GPUs: launch them with --gpus-per-worker 1",
+                    args.n_gpu,
+                )
         self._local.keep(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
         if self._local.steps:  # the job resumed from a snapshot, or this worker replaces a lost one
             state.global_step = self._local.steps

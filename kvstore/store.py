@@ -338,11 +338,11 @@ class KVStore(BaseStore):
         return list(self.broadcast(names, values, out=values if in_place else None))
 
     @abstractmethod
-    def set_value(self, key: Keys, value: Array = None) -> None:
+    def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         """Overwrite values. A single rank may call this; the optimizer's state, residuals and rounds stay as they are.
 
         Call it once this rank has pulled its last round; others see the values from their next round on.
-        `value`: one array per key, of its shape and dtype. Raises as `push`.
+        `value`: one array per key, of its shape and dtype. `reset_optimizer` clears that state. Raises as `push`.
         """
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:

@@ -6,7 +6,9 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from kvstore.bindings.torch.edits import Edits, FrozenEdits
 from kvstore.bindings.torch.parameters import Parameters, Source
+from kvstore.bindings.torch.replicas import reconcile
 from kvstore.bindings.torch.states import KeptStates
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
 from kvstore.compression.policy import AUTO
@@ -34,6 +36,9 @@ class LocalSteps:
     All ranks create it at the same point of the program, start with rank 0's values, and call `step` equally often.
     Each worker has its own optimizer, whose state carries over from round to round. Buffers, such as BatchNorm's
     statistics, start equal and are not synchronised afterwards.
+
+    Weights may be loaded or reinitialized between steps; rank 0's are used. Given a module, it also follows changes of
+    structure, such as unfreezing or a new head, which every rank makes between the same two steps.
     """
 
     def __init__(
@@ -67,11 +72,15 @@ class LocalSteps:
             learning_rate=learning_rate, momentum=momentum, compression_params=compression_params,
             delay=delay, fragments=fragments, balance=balance,
         )  # fmt: skip
-        broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(keys, self._parameters, replicated=False)
+        self._share_fixed(model)
         self._just_resumed = bool(store.joined_at) and not store.replaces
-        if isinstance(model, nn.Module):
-            self._kept_states.add(model)
+        self._edits = Edits(self._parameters, resumed=bool(store.joined_at))
+        self._edits.watch_optimizers(self._local.set_weights)
+        self._frozen_edits = FrozenEdits(self._parameters.fixed)
+        self._pinned: set[str] = set()
+        """Parameters that were frozen later, and whose outer momentum is cleared."""
+        self._warned = False
 
     def keep(self, *holders: Any) -> None:
         """Include more of this worker's state in snapshots than the model's buffers: `local.keep(inner, scheduler)`.
@@ -94,24 +103,83 @@ class LocalSteps:
         """To be called after each step of the optimizer; waits for the other workers once in `every` calls.
 
         Raises:
-            ConfigError: a parameter was frozen at first and is trained now. Else as `kvstore.LocalSteps.step`.
+            ConfigError: frozen parameters were changed on some ranks only. Else as `kvstore.LocalSteps.step`.
         """
         if self._just_resumed and not any(hasattr(holder, "param_groups") for holder in self._kept_states.holders):
             log.warning("this worker's optimizer begins afresh: local.keep(optimizer) lets snapshots keep its state")
         self._just_resumed = False
-        self._parameters.check_fixed()
+        self._follow(None)
+        if not self._local.syncs_next:
+            self._local.step(self._tensors())
+            return
+        self._edits.look(self._edits.optimized())
+        self._reconcile_fixed({})
         self._local.step(self._tensors())
+        self._edits.accept(self._parameters.tensors)
         if self.steps % self._local.every == 0:
+            self._pin_frozen(self._edits.end_window())
             self._kept_states.round_ended()
+
+    def set_weights(self) -> None:
+        """Continue from the weights that the model has now; see `kvstore.LocalSteps.set_weights`.
+
+        Only a loop that updates weights without a `torch.optim.Optimizer` has to call it after loading.
+        """
+        self._follow(None)
+        self._edits.trust_next_edit()
+        self._edits.accept(self._parameters.tensors)
+        self._local.set_weights(self._tensors())
+
+    def rebind(self, model: Source) -> None:
+        """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
+        self._follow(model)
 
     def state_dict(self) -> dict[str, Any]:
         """What this worker has to remember; see `kvstore.LocalSteps.state_dict` for what has to be saved beside it."""
+        self._edits.look(self._edits.optimized())
         state = self._local.state_dict()
-        return state | {"sent": {key: like(_host_template(array), array) for key, array in state["sent"].items()}}
+        for part in ("sent", "loaded"):
+            state[part] = {key: like(_host_template(array), array) for key, array in state[part].items()}
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
         self._local.load_state_dict(state)
+        self._edits.trust_next_edit()
+
+    def _share_fixed(self, model: Source) -> None:
+        """Give all ranks rank 0's frozen parameters and buffers, and keep the buffers in snapshots."""
+        broadcast_tensors(self.kvstore, self._parameters.fixed)
+        if isinstance(model, nn.Module):
+            self._kept_states.add(model)
+
+    def _follow(self, model: Source | None) -> None:
+        """Exchange the parameters that the model has now. Warn if an optimizer trains others too."""
+        if change := self._parameters.refresh(model):
+            self._local.rebind(self._tensors())
+            self._edits.accept(change.defined)
+            self._edits.look(change.replaced)
+            self._reconcile_fixed(change.fixed)
+        strangers = [tensor for tensor in self._edits.strangers if id(tensor) not in self._parameters.names]
+        if strangers and not self._warned:
+            self._warned = True
+            log.warning(
+                "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
+                "between ranks: call local.rebind(model) on every rank", len(strangers), tuple(strangers[0].shape),
+            )  # fmt: skip
+
+    def _reconcile_fixed(self, new: Mapping[str, Tensor]) -> None:
+        changed = self._frozen_edits.changed(self._parameters.fixed) | dict(new)
+        reconcile(self.kvstore, changed)
+        self._frozen_edits.accept(changed)
+
+    def _pin_frozen(self, unmoved: list[str]) -> None:
+        """Stop the outer momentum from moving parameters that have been frozen for a whole round."""
+        tensors = self._parameters.tensors
+        frozen = {name: tensors[name].detach() for name in unmoved if not tensors[name].requires_grad}
+        if new := {name: tensor for name, tensor in frozen.items() if name not in self._pinned}:
+            self._local.set_weights(new)
+        self._pinned = set(frozen)
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: tensor.detach() for name, tensor in self._parameters.tensors.items()}

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from kvstore.bindings.torch.exchange import GradientExchange
 from kvstore.bindings.torch.parameters import Parameters, named_tensors, refused
+from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.states import KeptStates
 from kvstore.bindings.torch.store import (
     BindingKeys,
@@ -78,6 +79,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         parameters = Parameters(_trained(optimizer, named))
         store = open_store(kvstore, for_sums=True)
         self._optimizer = optimizer
+        self._named, self._parameters, self._passes = named, parameters, backward_passes_per_step
         self._scaler = scaler
         self._synchronizes = True
         self._interrupted = False
@@ -85,10 +87,13 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._keys = BindingKeys(store, self._suited(compression_params))
         self._keys.broadcast(parameters.tensors)
         exchanged = {id(tensor) for tensor in parameters.tensors.values()}
-        broadcast_tensors(store, {name: tensor for name, tensor in named if id(tensor) not in exchanged})
+        others = {name: tensor for name, tensor in named if id(tensor) not in exchanged}
+        broadcast_tensors(store, others)
         self._kept_states = KeptStates(self._keys, parameters, replicated=True)
         self._kept_states.add(optimizer, *([] if scaler is None else [scaler]))
         self._exchange = GradientExchange(parameters, self._keys, backward_passes_per_step, scaler)
+        self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
+        self._replicas = Replicas(store, parameters, self._frozen)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
         _STEP_HOOKS[optimizer] = (
@@ -174,8 +179,23 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._optimizer.load_state_dict(state_dict)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Raise ParameterError: the groups have to be made before."""
-        raise refused("param_group", "a group added later", "all groups in the optimizer before it is distributed")
+        """Train more parameters, which get rank 0's values. Every rank calls it between the same two steps.
+
+        Raises:
+            ConfigError: gradients of the current step have been sent already.
+        """
+        if self._exchange.under_way:
+            raise ConfigError("add_param_group: gradients are being exchanged; call it before backward or after step")
+        self._optimizer.add_param_group(param_group)
+        known = {id(tensor) for _, tensor in self._named}
+        added = [tensor for _, tensor in named_tensors(self._optimizer.param_groups) if id(tensor) not in known]
+        self._named += [(f"parameter.{place}", tensor) for place, tensor in enumerate(added, len(self._named))]
+        if change := self._parameters.refresh(_trained(self._optimizer, self._named)):
+            self._keys.broadcast(change.defined)
+            self._replicas.accept(change.defined)
+            for name in change.defined:
+                self._frozen.pop(name, None)
+            self._exchange = GradientExchange(self._parameters, self._keys, self._passes, self._scaler)
 
     def __getattr__(self, name: str) -> Any:
         """Delegate other attributes, such as `defaults` and the tables of hooks, to the wrapped optimizer."""
@@ -201,6 +221,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
                 raise ConfigError(
                     "skip_synchronize: gradients are under way to the other workers; call synchronize first"
                 )
+            self._check_model()
             return None
 
         def closed() -> Any:
@@ -208,9 +229,18 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
             with torch.enable_grad():
                 loss = closure()
             self._exchange.finish()
+            self._check_model()
             return loss
 
         return (args[0],), {"closure": closed}
+
+    def _check_model(self) -> None:
+        if strangers := self._parameters.strangers(self._optimizer):
+            raise ConfigError(
+                f"the wrapped optimizer has a new parameter of shape {tuple(strangers[0].shape)}, whose gradient is "
+                f"not exchanged: call add_param_group of the DistributedOptimizer, or make a new one, on every rank"
+            )
+        self._replicas.check()
 
     def _suited(self, params: Compression | None) -> Compression | None:
         """With a GradScaler, infinity must reach all ranks, so all skip."""

@@ -2,47 +2,106 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import torch
 from kvstore.errors import ArrayError, ConfigError, NotSupportedError, ParameterError
 from torch import Tensor, nn
+from torch.utils.weak import WeakTensorKeyDictionary
 
 Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 """A module, a mapping, or an iterable of tensors, of (name, tensor) pairs or of an optimizer's parameter groups."""
+
+
+@dataclass
+class Change:
+    """How the structure of a model has changed, by name."""
+
+    defined: dict[str, Tensor]
+    """Trained tensors that are new, were unfrozen, or have another shape or dtype."""
+    replaced: dict[str, Tensor]
+    """The earlier tensors of names that now stand for other ones of the same shape and dtype."""
+    removed: dict[str, Tensor]
+    fixed: dict[str, Tensor]
+    """New frozen parameters and buffers that came with the change, such as the mask of a pruned layer."""
 
 
 class Parameters:
     """A model's tensors by name. Shared (tied) tensors count once, under their first name.
 
     `tensors` holds those that are trained; `fixed` holds those that need no gradient, and a module's buffers. A
-    parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step.
+    parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step. One that is frozen
+    later stays in `tensors`.
     """
 
     def __init__(self, source: Source) -> None:
         """Raise ParameterError: nothing to train, a name that occurs twice, or something that is no tensor."""
         self.tensors: dict[str, Tensor] = {}
         self.fixed: dict[str, Tensor] = {}
+        self.names: dict[int, str] = {}
+        """The names of `tensors` by their `id`."""
+        self._forms: dict[str, tuple[Any, Any]] = {}
+        self._former: Any = WeakTensorKeyDictionary()
+        self.refresh(source)
+
+    def refresh(self, source: Source | None = None) -> Change | None:
+        """Read the model again, or another `source` from now on. Return None if the trained tensors are the same.
+
+        Raises as the constructor, and then nothing has changed.
+        """
+        source = self._source if source is None else source
+        source = list(source) if isinstance(source, Iterator) else source
+        tensors: dict[str, Tensor] = {}
+        fixed: dict[str, Tensor] = {}
         seen: set[int] = set()
         for name, tensor in named_tensors(source):
             if id(tensor) in seen:
                 continue
-            if name in self.tensors or name in self.fixed:
+            if name in tensors or name in fixed:
                 raise refused(name, "a name that occurs twice", "distinct names")
             seen.add(id(tensor))
-            (self.tensors if tensor.requires_grad else self.fixed)[name] = tensor
-        if not self.tensors:
+            starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
+            (tensors if starts or self.tensors.get(name) is tensor else fixed)[name] = tensor
+        if not tensors:
             raise refused("params", "no tensor that requires a gradient", "at least one")
-        self._shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
+        forms = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
+        defined = {name: tensor for name, tensor in tensors.items() if self._forms.get(name) != forms[name]}
+        gone = {name: old for name, old in self.tensors.items() if tensors.get(name) is not old}
+        change = Change(
+            defined=defined,
+            replaced={name: old for name, old in gone.items() if name in tensors and name not in defined},
+            removed={name: old for name, old in gone.items() if name not in tensors or name in defined},
+            fixed={name: tensor for name, tensor in fixed.items() if name not in self.fixed},
+        )
+        self._former.update((old, True) for old in gone.values())
+        self._source: Source = source
+        self.tensors, self._forms = tensors, forms
+        self.names = {id(tensor): name for name, tensor in tensors.items()}
+        self.fixed.clear()  # others hold this mapping
+        self.fixed.update(fixed)
+        return change if defined or gone else None
+
+    def strangers(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
+        """Return the tensors that an optimizer is about to update, and that have never been among these."""
+        return [
+            tensor
+            for group in optimizer.param_groups
+            for tensor in group["params"]
+            if id(tensor) not in self.names and tensor.requires_grad and tensor.grad is not None
+            if tensor not in self._former
+        ]
 
     def gradient(self, name: str) -> Tensor:
         """The gradient of one parameter; made of zeros where it has none."""
         tensor = self.tensors[name]
-        if tensor.shape != self._shapes[name]:
+        shape, dtype = self._forms[name]
+        if (tensor.shape, tensor.dtype) != (shape, dtype):
+            what = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
             raise ArrayError(
-                f"parameter {name!r} has changed its shape from {tuple(self._shapes[name])} to {tuple(tensor.shape)}: "
-                f"make a new binding for the changed model, on every rank", key=name,
+                f"parameter {name!r} has changed its {f'dtype to {tensor.dtype}' if tensor.shape == shape else what}: "
+                f"make a new DistributedOptimizer for the changed model, on every rank", key=name,
             )  # fmt: skip
         if tensor.grad is None:
             tensor.grad = torch.zeros_like(tensor)
@@ -66,7 +125,7 @@ class Parameters:
             if tensor.requires_grad and tensor.is_leaf:
                 raise ConfigError(
                     f"parameter {name!r} needed no gradient when its binding was made, so its gradient is not "
-                    f"exchanged: make the DistributedOptimizer or Trainer anew after unfreezing, on every rank"
+                    f"exchanged: make the DistributedOptimizer again after unfreezing, on every rank"
                 )
 
     def release_frozen(self) -> None:

@@ -43,13 +43,13 @@ class KeptStates:
         self.holders: list[Any] = []
         self._store = keys.store
         self._prefix = keys.prefix
-        self._trained = set(parameters.tensors.values())
+        self._parameters = parameters
         self._replicated = replicated
         self._warned = False
         self._copies: dict[int, NDArray] = {}
         """Serialised states by holder. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
         if replicated:  # no server holds the weights then
-            self.add(Tensors(lambda: parameters.tensors))
+            self.add(Tensors(lambda: parameters.tensors, parameters.fixed))
 
     def add(self, *holders: Any) -> None:
         """Keep their state, and in a resumed job load it. Of the module that is trained only the buffers are kept.
@@ -63,7 +63,7 @@ class KeptStates:
             if isinstance(holder, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 holder = getattr(holder, "wrapped", holder)
-            elif isinstance(holder, torch.nn.Module) and self._trained.intersection(holder.parameters()):
+            elif isinstance(holder, torch.nn.Module) and self._parameters.names.keys() & map(id, holder.parameters()):
                 if not _buffers(holder):
                     continue
                 holder = Tensors(partial(_buffers, holder))
@@ -103,15 +103,20 @@ class KeptStates:
 class Tensors:
     """Gives `state_dict` and `load_state_dict` to the named tensors that a function returns."""
 
-    def __init__(self, tensors: Callable[[], Mapping[str, torch.Tensor]]) -> None:
+    def __init__(
+        self, tensors: Callable[[], Mapping[str, torch.Tensor]], others: Mapping[str, torch.Tensor] | None = None
+    ) -> None:
+        """`others` are not saved, but loaded if the state has them: parameters that were unfrozen in the meantime."""
         self._tensors = tensors
+        self._others = {} if others is None else others
 
     def state_dict(self) -> dict[str, Any]:
         return {"tensors": list(self._tensors().items())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         saved = dict(state["tensors"])
-        for name, tensor in self._tensors().items():
+        others = {name: tensor for name, tensor in self._others.items() if name in saved}
+        for name, tensor in {**self._tensors(), **others}.items():
             if saved[name].shape != tensor.shape:
                 raise ValueError(f"{name!r} had shape {tuple(saved[name].shape)}, it has {tuple(tensor.shape)}")
             tensor.detach().copy_(saved[name])

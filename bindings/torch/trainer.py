@@ -10,7 +10,8 @@ from msgspec import Meta
 
 import torch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
-from kvstore.bindings.torch.parameters import Parameters, Source, refused
+from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
+from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
 from kvstore.bindings.torch.states import KeptStates, load_states, save_states
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
 from kvstore.errors import ConfigError, UnknownNameError
@@ -38,7 +39,8 @@ class Trainer:
     without a gradient on one rank counts as zero there.
 
     If weights are later loaded into the network or changed in place, training continues from them. Every rank has to
-    make the same change; if the optimizer runs in the store, rank 0's weights are used.
+    make the same change; if the optimizer runs in the store, rank 0's weights are used. Given a module, it also follows
+    changes of structure, such as unfreezing or a new head, which every rank makes between the same two steps.
     """
 
     def __init__(
@@ -79,8 +81,6 @@ class Trainer:
             self._keys.claim_optimizer()
             self._install(self._divisor)
         self._keys.broadcast(self._parameters.tensors)
-        self._versions = self._parameters.versions()
-        """The versions of the weights as the store's optimizer left them, by which the user's changes are noticed."""
         self._updates = store.joined_at  # how many updates the store's optimizer has made, for its schedule
         broadcast_tensors(store, self._parameters.fixed)
         self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
@@ -88,6 +88,13 @@ class Trainer:
             self._kept_states.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
             self._kept_states.add(params)
+        self._owns_optimizer = isinstance(optimizer, type)
+        self._weights: Replicas | StoredWeights
+        if self.optimizer is None:
+            self._weights = StoredWeights(self._keys, self._parameters)
+        else:
+            replicas = self._weights = Replicas(store, self._parameters, self._parameters.fixed)
+            self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
 
     def keep(self, *holders: Any) -> None:
         """Let snapshots keep more than the model and the optimizer, such as a scheduler: see `DistributedOptimizer`."""
@@ -120,14 +127,14 @@ class Trainer:
         if not self._begun and divisor != self._divisor:
             self._install(divisor)
         self._begun = True
-        gradients = self._parameters.gradients()
+        self._follow_model()
+        # A parameter that was frozen is left out, or momentum and weight decay would keep moving it.
+        trained = [name for name, t in self._parameters.tensors.items() if t.requires_grad or t.grad is not None]
+        gradients = {name: self._parameters.gradient(name) for name in trained}
         if divisor != self._divisor:  # compensate, since the store's optimizer keeps dividing by `_divisor`
             gradients = {name: gradient * (self._divisor / divisor) for name, gradient in gradients.items()}
-        self._take_up_changes()
-        try:
-            self._keys.exchange(gradients, self._parameters.tensors)
-        finally:
-            self._versions = self._parameters.versions()
+        assert isinstance(self._weights, StoredWeights)
+        self._weights.exchange(gradients)
         self._updates += self.kvstore.num_workers if self.kvstore.type.endswith("_async") else 1
 
     def allreduce_grads(self) -> None:
@@ -139,7 +146,13 @@ class Trainer:
         Raises:
             ConfigError: the store's optimizer runs, which leaves no gradients to see.
         """
-        self._torch_optimizer("allreduce_grads")
+        optimizer = self._torch_optimizer("allreduce_grads")
+        self._follow_model()
+        if strangers := self._parameters.strangers(optimizer):
+            raise ConfigError(
+                f"the optimizer has a new parameter of shape {tuple(strangers[0].shape)} that is not in the Trainer's "
+                f"params: give the Trainer a module that has it, on every rank"
+            )
         self._keys.exchange(self._parameters.gradients())
 
     def update(self, batch_size: float | None = None) -> None:
@@ -235,12 +248,14 @@ class Trainer:
         """What pulled gradients are multiplied by: a store made with `average=True` has divided them already."""
         return (self.kvstore.num_workers if self.kvstore.average else 1) / divisor
 
-    def _take_up_changes(self) -> None:
-        """Send the store the weights that the user changed since its last update, as by `load_state_dict`."""
-        now = self._parameters.versions()
-        changed = {name: self._parameters.tensors[name] for name in now if now[name] != self._versions[name]}
-        if changed and self.kvstore.rank == 0:
-            self._keys.set_value(changed)
+    def _follow_model(self) -> None:
+        """Train the parameters that the model has now. New ones get rank 0's values."""
+        if change := self._parameters.refresh():
+            self._keys.broadcast(change.defined)
+            self._weights.accept(change.defined)
+            reconcile(self.kvstore, change.fixed)
+            if self._owns_optimizer:
+                _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 
     def _install(self, divisor: float) -> None:
         """Let the store's optimizer update from now on."""
@@ -252,3 +267,18 @@ class Trainer:
         if isinstance(self._optimizer, str):
             raise ConfigError(f"{call}: the {self._optimizer!r} optimizer runs in the store; call step(batch_size)")
         return self._optimizer
+
+
+def _update_parameters(optimizer: torch.optim.Optimizer, parameters: Parameters, change: Change) -> None:
+    """Let an optimizer that the Trainer made follow the model. New parameters join its first group."""
+    for name, old in change.replaced.items():
+        if old in optimizer.state:
+            optimizer.state[parameters.tensors[name]] = optimizer.state.pop(old)
+    for tensor in (*change.removed.values(), *change.defined.values()):
+        optimizer.state.pop(tensor, None)
+    successors = {id(old): parameters.tensors[name] for name, old in change.replaced.items()}
+    for group in optimizer.param_groups:
+        tensors = (successors.get(id(tensor), tensor) for tensor in group["params"])
+        group["params"] = [tensor for tensor in tensors if id(tensor) in parameters.names]
+    known = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
+    optimizer.param_groups[0]["params"] += [t for t in change.defined.values() if id(t) not in known]

@@ -198,12 +198,13 @@ class DistStore(KVStore):
         self._calls.wait(handle)
         return {destination.key.key: destination.finish() for destination in destinations}
 
-    def set_value(self, key: Keys, value: Array = None) -> None:
+    def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         with self._opened():
             self._calls.flush()
             for target, (array,) in self._keys.with_values(pairs, "set_value"):
-                write_key(self._calls, target, {VALUE: host_view(array, target.key, target.dtype)}, step=None)
+                arrays = {VALUE: host_view(array, target.key, target.dtype)}
+                write_key(self._calls, target, arrays, 0 if reset_optimizer else None, target.encoder.earlier)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         return lending(lambda: self._push(key, value, priority))
@@ -347,6 +348,11 @@ class DistStore(KVStore):
         with self._opened():
             self._calls.flush()
             self._settings.barrier()
+
+    def agree(self, topic: str, value: str) -> None:
+        """Wait until every rank has given its value for this topic. Raises MismatchError on all if they differ."""
+        with self._opened():
+            self._settings.agree(topic, value)
 
     @property
     def chunk_elements(self) -> int:

@@ -131,11 +131,13 @@ class LocalStore(KVStore):
         return self._pull(key, out, [(keys[name], targets) for name, targets in outs])
 
     @_in_turn
-    def set_value(self, key: Keys, value: Array = None) -> None:
+    def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         for local, (array,) in self._keys.with_values(pairs, "set_value"):
             dtype = local.template.dtype
             local.replace(host_view(array, local.key, dtype).reshape(-1).astype(accumulator(dtype)))
+            if reset_optimizer:
+                local.restore_optimizer({}, 0)
 
     @_in_turn
     def set_optimizer(self, optimizer: Any, **params: Any) -> None:

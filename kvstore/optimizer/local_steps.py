@@ -12,11 +12,16 @@ So a worker communicates once in H steps, and what it sends may be compressed to
 Two additions of "Streaming DiLoCo" (arXiv 2501.18512) hide that time too. With a `delay` workers go on while a round
 is under way: when its result x is taken up, x_w becomes x + (x_w - x_s), where x_s is what x_w was when sent, and
 x_w - x_s counts in the next round. With `fragments` the arrays take turns, so the network is used evenly.
+
+Weights y that the user loads in between (`set_weights`) are no pseudo-gradient. Before its next push rank 0 sets the
+servers' x to y, uncompressed, and the worker pushes y - x_w. Other workers need not know: their pushes stay small.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import zlib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, cast
 from weakref import WeakKeyDictionary
@@ -28,6 +33,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ArrayError, ConfigError, KVStoreError
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
+from kvstore.optimizer.jumps import JumpWarnings, distance, norm, warn_of_dropped
 from kvstore.optimizer.outer import DEFAULT, aliased, outer_optimizer, sync_interval
 from kvstore.optimizer.pace import Pace
 from kvstore.optimizer.rules import Decay
@@ -45,7 +51,7 @@ from kvstore.values.arrays import (
     like,
     write_into,
 )
-from kvstore.values.dtypes import NDArray, is_float
+from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
 from kvstore.values.keys import mirrored, single_values
 
 SPEEDS = "LocalSteps: speeds"
@@ -58,10 +64,15 @@ class _Fragment:
 
     keys: list[Key]
     shift: int
+    warnings: JumpWarnings
     sent: list[dict[Key, NDArray]] = field(default_factory=list)
     """The worker's values at the beginning of each round whose result is not taken up yet: two at most."""
     answer: Handle | None = None
     """The handle of the last round, which writes into the common values; None once it was waited for."""
+    loaded: dict[Key, NDArray] = field(default_factory=dict)
+    """The values from `set_weights` that the last round began from, until it has ended."""
+    gaps: dict[Key, float] = field(default_factory=dict)
+    """How far the result may be from each of them if rank 0 loaded the same."""
 
 
 _LATEST: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
@@ -153,7 +164,11 @@ class LocalSteps:
         """What all workers went on from after the last round."""
         kv.broadcast(list(named), list(named.values()), out=list(self._common.values()))
         self.steps = kv.joined_at * every
-        self._fragments = [_Fragment(list(named)[i::fragments], i * every // fragments) for i in range(fragments)]
+        self._fragments = _dealt(list(named), fragments, every)
+        self._loaded: dict[Key, NDArray] = {}
+        """Values from `set_weights` that wait for their next round."""
+        self._restored: bool | None = None
+        """From `load_state_dict` to the next step: whether the servers have the values that belong to that state."""
         self.start = self._written(arrays, self._common)
         """The arrays with rank 0's values: `arrays` itself, or new ones where nobody can write into them."""
 
@@ -179,16 +194,14 @@ class LocalSteps:
                 f"a later LocalSteps has taken over this {self.kvstore.type!r} store, which serves one at a time: "
                 "make one for the arrays of all models, LocalSteps(kv, {'first': ..., 'second': ...})"
             )
-        steps = self._pace.after(self.steps)
-        begin, end = [], []
-        for fragment in self._fragments:
-            # A fragment's rounds begin at `shift` plus multiples of `every`. With `balance` a step may jump past one.
-            rounds, age = divmod(steps - fragment.shift, self.every)
-            if begins := rounds > (self.steps - fragment.shift) // self.every:
-                begin.append(fragment)
-            if age >= self.delay and (begins or fragment.sent):
-                end.append(fragment)
-        named = self._fitting(arrays) if begin or end else {}
+        steps, begin, end = self._due()
+        named = self._fitting(arrays) if begin or end or not self.steps or self._restored is False else {}
+        if self._restored is False:
+            self.set_weights(named)
+        self._restored = None
+        for fragment in self._fragments if not self.steps else ():
+            first = (self._base(fragment, key) - host_view(named[key], key) for key in fragment.keys)
+            fragment.warnings.first_step = norm(first)
         self.steps = steps
         self._pace.count()
         try:
@@ -204,6 +217,58 @@ class LocalSteps:
         finally:
             self._pace.go_on()
 
+    @property
+    def syncs_next(self) -> bool:
+        """Whether the next call of `step` sends weights or writes them."""
+        _, begin, end = self._due()
+        return bool(begin or end)
+
+    def set_weights(self, arrays: Mapping[Any, Any]) -> None:
+        """Continue from weights that were loaded or reinitialized; call it before the next update changes them.
+
+        The change is not compressed, averaged or scaled by the outer optimizer, whose momentum for these arrays starts
+        afresh. All workers get rank 0's values in the next round, whether they make the same call or not.
+
+        Args:
+            arrays: all of the arrays, or those that changed.
+
+        Raises:
+            ParameterError, ArrayError: other names, shapes or types than at first.
+        """
+        named = self._fitting(arrays, whole=False)
+        if not self._restored:  # otherwise they are this worker's part of the checkpoint
+            self._loaded |= {key: host_view(array, key).copy() for key, array in named.items()}
+            self._restored = False if self._restored is False and len(named) < len(self._common) else None
+
+    def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Train another set of arrays from now on. Every rank calls it with the same names, after the same step.
+
+        New arrays, and those of another shape or type, get rank 0's values. The others are not affected. Returns as
+        `step`; raises as the constructor.
+        """
+        named = _checked(arrays)
+        forms = {key: describe(array, key) for key, array in named.items()}
+        kept = {
+            key: common
+            for key, common in self._common.items()
+            if key in forms and (forms[key].shape, forms[key].dtype) == (common.shape, common.dtype)
+        }
+        new = {key: np.empty(form.shape, form.dtype) for key, form in forms.items() if key not in kept}
+        for fragment in self._fragments:
+            if fragment.answer is not None:
+                _is_void(fragment.answer)  # waits for the round in flight
+        if new:
+            self.kvstore.broadcast(list(new), [named[key] for key in new], out=list(new.values()))
+        for fragment in self._fragments:
+            fragment.keys = [key for key in fragment.keys if key in kept]
+            for values in (*fragment.sent, fragment.loaded, fragment.gaps, self._loaded):
+                for key in values.keys() - kept.keys():
+                    del values[key]
+        for key in new:
+            min(self._fragments, key=lambda fragment: len(fragment.keys)).keys.append(key)
+        self._common = kept | new
+        return self._written(arrays, new)
+
     def state_dict(self) -> dict[str, Any]:
         """What this worker has to remember: how many steps it made and, where a round is under way, what it had sent.
 
@@ -212,33 +277,75 @@ class LocalSteps:
         optimizer, a training goes on bit for bit as if it had not been interrupted.
         """
         sent: dict[Key, NDArray] = {}
+        loaded = dict(self._loaded)
         for fragment in self._fragments:
             void = fragment.answer is not None and _is_void(fragment.answer)
+            loaded = fragment.loaded | loaded if void else loaded
             for values in fragment.sent[:-1] if void else fragment.sent:
                 sent |= values
-        return {"steps": self.steps, "sent": sent}
+        return {"steps": self.steps, "sent": sent, "loaded": loaded, "checksum": _checksum(self._common.values())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from `state_dict`; call `kv.load(path)` before, and put the worker's own arrays back after."""
+        """Go on from `state_dict`; call `kv.load(path)` before, and put the worker's own arrays back after.
+
+        Without `kv.load`, all workers continue from rank 0's arrays, and the outer momentum starts afresh.
+        """
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "what state_dict returned")
-        self.steps = state["steps"]
         for fragment in self._fragments:
-            sent = {key: host_view(state["sent"][key], key) for key in fragment.keys if key in state["sent"]}
-            self.kvstore.pull(fragment.keys, out=[self._common[key] for key in fragment.keys])
-            fragment.sent, fragment.answer = [sent] if sent else [], None
+            if fragment.answer is not None:
+                _is_void(fragment.answer)  # a round in flight must not write later
+        self.kvstore.pull(list(self._common), out=list(self._common.values()))
+        self.steps = state["steps"]
+        if "checksum" in state:
+            self._restored = state["checksum"] == _checksum(self._common.values())
+        else:  # written by an earlier version
+            self._restored = self.kvstore.round > 0 or self.steps < self.every
+        sent, loaded = (state.get(part, {}) if self._restored else {} for part in ("sent", "loaded"))
+        self._loaded = {key: host_view(loaded[key], key) for key in self._common if key in loaded}
+        for fragment in self._fragments:
+            values = {key: host_view(sent[key], key) for key in fragment.keys if key in sent}
+            fragment.sent, fragment.answer, fragment.loaded, fragment.gaps = [values] if values else [], None, {}, {}
+
+    def _due(self) -> tuple[int, list[_Fragment], list[_Fragment]]:
+        """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
+        steps = self._pace.after(self.steps)
+        begin, end = [], []
+        for fragment in self._fragments:
+            # A fragment's rounds begin at `shift` plus multiples of `every`. With `balance` a step may jump past one.
+            rounds, age = divmod(steps - fragment.shift, self.every)
+            if begins := rounds > (self.steps - fragment.shift) // self.every:
+                begin.append(fragment)
+            if age >= self.delay and (begins or fragment.sent):
+                end.append(fragment)
+        return steps, begin, end
+
+    def _base(self, fragment: _Fragment, key: Key) -> NDArray:
+        """Return the values from which this worker's progress counts: loaded, last sent, or the common ones."""
+        sent = fragment.sent[-1] if fragment.sent else {}
+        return self._loaded.get(key, sent.get(key, self._common[key]))
 
     def _begin(self, fragment: _Fragment, named: Mapping[Key, Any]) -> None:
         """Send what this worker has learnt since it last did, or since the common values. Errors surface in `_wait`."""
-        before = fragment.sent[-1] if fragment.sent else self._common
         values = {key: host_view(named[key], key).copy() for key in fragment.keys}
-        progress = [before[key] - value for key, value in values.items()]
+        progress = [self._base(fragment, key) - value for key, value in values.items()]
+        sizes = {key: norm([change]) for key, change in zip(values, progress, strict=True)}
+        fragment.warnings.round(math.hypot(*sizes.values()), self.steps)
+        fragment.loaded = {key: self._loaded.pop(key) for key in fragment.keys if key in self._loaded}
+        leads = self.kvstore.rank == self.kvstore.workers[0]
+        fragment.gaps = {
+            key: max(distance(array, self._common[key]) / 2, 4 * sizes[key])
+            for key, array in fragment.loaded.items()
+            if sizes[key] and not leads
+        }
         fragment.sent = [*fragment.sent[-1:], values]
         keys, common = list(fragment.keys), [self._common[key] for key in fragment.keys]
         if self._balance and fragment is self._fragments[0]:
             keys, common = [*keys, SPEEDS], [*common, self._pace.speeds]
             progress = [*progress, self._pace.take_own_speed()]
         try:
+            if fragment.loaded and leads:
+                self.kvstore.set_value(list(fragment.loaded), list(fragment.loaded.values()), reset_optimizer=True)
             fragment.answer = self.kvstore.pushpull_async(keys, progress, out=common)
         except KVStoreError as error:
             fragment.answer = Handle("a round of LocalSteps")
@@ -251,7 +358,10 @@ class LocalSteps:
             answer = self.kvstore.pull_async(fragment.keys, out=[self._common[key] for key in fragment.keys])
         if _is_void(answer):
             fragment.sent.pop()
+            self._loaded = fragment.loaded | self._loaded
         answer.wait()
+        warn_of_dropped(fragment.loaded, fragment.gaps, self._common)
+        fragment.loaded, fragment.gaps = {}, {}
         if fragment is self._fragments[0]:
             self._pace.adapt_to_speeds()
 
@@ -262,23 +372,24 @@ class LocalSteps:
         values: dict[Key, NDArray] = {}
         for fragment in fragments:
             for key, sent in fragment.sent[-1].items():
-                values[key] = self._common[key] + (host_view(named[key], key) - sent)
+                if key not in self._loaded:  # weights that were loaded since take the place of this result
+                    values[key] = self._common[key] + (host_view(named[key], key) - sent)
         written = self._written(arrays, values)
         for fragment in fragments:
             fragment.sent = []
         return written
 
-    def _fitting(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-        """Return the arrays by name, in their first order. Raises unless they are like the first ones."""
+    def _fitting(self, arrays: Mapping[Any, Any], whole: bool = True) -> dict[Key, Any]:
+        """Return the arrays by name, in their first order. Raises unless they are like the first ones, or a part."""
         named = _checked(arrays)
-        if named.keys() != self._common.keys():
-            differing = sorted(map(str, named.keys() ^ self._common.keys()))
-            allowed = f"the same names as at first; these differ: {', '.join(differing[:3])}"
+        if differing := named.keys() ^ self._common.keys() if whole else named.keys() - self._common.keys():
+            listed = ", ".join(sorted(map(str, differing))[:3])
+            allowed = f"the same names as at first; these differ: {listed}. Call rebind for a changed model"
             raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
-        for key, common in self._common.items():
-            first = Template(common.shape, common.dtype)
-            check_match(first, named[key], key, "a changed model needs a new LocalSteps: the array")
-        return {key: named[key] for key in self._common}
+        for key, array in named.items():
+            first = Template(self._common[key].shape, self._common[key].dtype)
+            check_match(first, array, key, "a changed model needs a call of rebind: the array")
+        return {key: named[key] for key in self._common if key in named}
 
     def _written(self, arrays: Mapping[Any, Any], values: Mapping[Key, NDArray]) -> Mapping[Any, Any]:
         """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
@@ -289,6 +400,11 @@ class LocalSteps:
             else:
                 write_into(named[key], value, key)
         return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if renewed else arrays
+
+
+def _dealt(keys: list[Key], count: int, every: int) -> list[_Fragment]:
+    """Deal the keys out to `count` fragments, whose rounds are spread evenly."""
+    return [_Fragment(keys[i::count], i * every // count, JumpWarnings(every)) for i in range(count)]
 
 
 def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
@@ -304,6 +420,11 @@ def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
                 f"key {key!r} holds {template.dtype.name}: only floating-point arrays are trained", key=key
             )
     return named
+
+
+def _checksum(arrays: Iterable[NDArray]) -> int:
+    """Return a number that depends on the arrays' bytes, and not on their order."""
+    return sum(zlib.crc32(as_bytes_view(np.ravel(array))) for array in arrays)
 
 
 def _is_void(answer: Handle) -> bool:

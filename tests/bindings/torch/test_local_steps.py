@@ -121,9 +121,6 @@ def test_what_is_frozen_stays_and_starts_alike(make_job: Any) -> None:
         assert all(float(weight.detach().sum()) == 0 for weight in net.parameters())
         net[1].weight.data.fill_(1.0)
         local.step()
-        net[0].requires_grad_(True)
-        with pytest.raises(ConfigError, match=r"parameter '0.weight' needed no gradient"):
-            local.step()
         return float(net[0].weight.detach().sum()), float(net[1].weight.detach().sum())
 
     (frozen, trained), _ = make_job(2, 1).parallel(train)

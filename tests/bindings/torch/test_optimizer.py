@@ -241,8 +241,6 @@ def test_state_is_that_of_the_optimizer(regression: Any) -> None:
     assert optimizer.defaults["lr"] == 0.1
     assert "SGD" in repr(optimizer)
     assert "kvstore='device'" in repr(optimizer)
-    with pytest.raises(ParameterError, match="before it is distributed"):
-        optimizer.add_param_group({"params": [torch.nn.Parameter(torch.zeros(1))]})
     with pytest.raises(AttributeError, match="nonsense"):
         _ = optimizer.nonsense
 

@@ -9,7 +9,6 @@ import pytest
 
 import kvstore
 from kvstore.errors import (
-    ArrayError,
     CheckpointError,
     ConfigError,
     KVStoreError,
@@ -278,23 +277,16 @@ def test_bad_arguments_are_named(regression: Any, make_job: Any) -> None:
         Trainer(net, "sgd").allreduce_grads()
 
 
-def test_changed_shapes_and_sparse_gradients_name_the_parameter() -> None:
+def test_sparse_gradients_name_the_parameter() -> None:
     net = torch.nn.Sequential(torch.nn.Embedding(10, 4, sparse=True), torch.nn.Linear(4, 2))
     trainer = Trainer(net, torch.optim.SGD, {"lr": 0.1})
     net(torch.tensor([1, 2])).sum().backward()
     with pytest.raises(NotSupportedError, match=r"parameter '0\.weight' has a sparse gradient"):
         trainer.step()
-    net[0].weight.grad = None
-    net[1].weight = torch.nn.Parameter(net[1].weight)  # the same shape, but not the trainer's any more
-    trainer.step()
-    net[1].bias.data = torch.zeros(3)
-    net[1].bias.grad = None
-    with pytest.raises(ArrayError, match=r"parameter '1.bias' has changed its shape from \(2,\) to \(3,\)"):
-        trainer.step()
 
 
 def test_layers_that_are_frozen_or_unfrozen_later(regression: Any) -> None:
-    """A frozen one stays as it is, whatever its momentum; an unfrozen one is not left out unnoticed."""
+    """A frozen one stays as it is, whatever its momentum; an unfrozen one is trained."""
     net = regression.model()
     net[2].requires_grad_(False)
     trainer = Trainer(net, torch.optim.SGD, {"lr": 0.1, "momentum": 0.9})
@@ -308,8 +300,10 @@ def test_layers_that_are_frozen_or_unfrozen_later(regression: Any) -> None:
     assert torch.equal(net[0].weight, weight)
     assert not torch.equal(net[0].bias, bias)
     net[2].requires_grad_(True)
-    with pytest.raises(ConfigError, match=r"'2\.weight' needed no gradient .* anew after unfreezing"):
-        trainer.step()
+    head = net[2].weight.clone()
+    regression.loss(net, 2).backward()
+    trainer.step()
+    assert not torch.equal(net[2].weight, head)
 
 
 def test_bindings_share_a_store_but_for_its_optimizer(regression: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -371,3 +372,30 @@ def test_what_does_not_fit_is_refused() -> None:
 def test_an_asynchronous_store_is_refused(make_job: Any) -> None:
     with pytest.raises(ConfigError, match="not 'dist_async'"):
         kvstore.LocalSteps(make_job(1, 1, "dist_async").stores[0], {"w": np.ones(3, "f4")})
+
+
+@pytest.mark.parametrize("error", [None, VOID], ids=repr)
+@pytest.mark.parametrize("at", [0, 5, 7])
+def test_set_weights_bypasses_the_outer_optimizer(at, error):
+    """At the start, while a round is in flight, and between rounds; also if the round that carries it is void."""
+    store, weights = FailingStore(), {"w": np.zeros(3, "f4")}
+    local = kvstore.LocalSteps(store, weights, 4, outer_momentum=0.9, compression_params=None, delay=2)
+    for step in range(20):
+        if step == at:
+            weights["w"][:] = 100
+            local.set_weights(weights)
+            store.error = error
+        weights["w"] += step < at
+        with contextlib.suppress(NonFiniteError):
+            local.step(weights)
+    assert weights["w"].tolist() == store.pull("w").tolist() == [100] * 3
+
+
+@pytest.mark.parametrize("at", [0, 25, None])
+def test_a_jump_without_set_weights_is_warned_of(at, caplog):
+    weights = {"w": np.zeros(3, "f4")}
+    local = kvstore.LocalSteps(kvstore.create("local"), weights, 10, compression_params=None)
+    for step in range(40):
+        weights["w"] += 1000 if step == at else 1
+        local.step(weights)
+    assert caplog.text.count("call set_weights") == (at is not None)

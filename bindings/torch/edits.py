@@ -1,0 +1,268 @@
+"""Detects edits: changes to a model's weights that no optimizer made, such as `load_state_dict` or pruning.
+
+PyTorch's version counters miss changes through `.data`, and count a swap that was undone. So values are compared, by a
+fingerprint that costs one read of the tensor: a random projection. The distance between two fingerprints estimates
+that between the tensors. Global hooks take them before and after the step of any optimizer.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.parameters import Parameters
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+log = logging.getLogger("kvstore")
+
+ROUNDING = 1e-6
+"""A fingerprint may change by this share of its norm when it is computed on another device."""
+BLOCK = 256
+"""Elements of a large tensor to each element of its fingerprint."""
+RECURRING = 20
+"""An edit of the whole model that repeats within this many steps is part of the optimizer, as Lookahead's is."""
+
+_WATCHING: set[weakref.ref[Edits]] = set()
+
+
+@dataclass
+class _Track:
+    """The fingerprint of one tensor, and its changes by optimizers: in the last step, this window and the last one."""
+
+    mark: Tensor
+    step: Tensor
+    window: Tensor
+    last_window: Tensor
+    steps: int = 0
+    """How often an optimizer that has the tensor has stepped."""
+    edits: tuple[tuple[int, float], ...] = ()
+    """The step and size of its last two edits."""
+
+    def is_routine(self, size: float) -> bool:
+        """Note an edit. Return whether the two steps before had similar ones, as an update by hand makes them."""
+        earlier, self.edits = self.edits, (*self.edits[-1:], (self.steps, size))
+        in_a_row = [step for step, _ in earlier] == [self.steps - 2, self.steps - 1]
+        return in_a_row and size <= 4 * max(other for _, other in earlier)
+
+
+class Edits:
+    """Finds jumps in the trained parameters: edits too large to count as training.
+
+    Small edits, such as clamping or applying a mask after each step, are part of training. An edit is a jump if it is
+    twice as large as the tensor's movement over a window of steps. An edit of most tensors at once, such as a rollback,
+    only has to be twice as large as one step in one of them.
+    """
+
+    def __init__(self, parameters: Parameters, resumed: bool = False) -> None:
+        """In a `resumed` job, jumps before the first step are undone: the script repeats what it did at its start."""
+        self._parameters = parameters
+        self._tracks: dict[str, _Track] = {}
+        self._on_jump: Callable[[dict[str, Tensor]], object] | None = None
+        self.strangers: list[Tensor] = []
+        """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
+        self._jumps: dict[str, None] = {}
+        self._since_whole = RECURRING
+        self._resumed = {name: t.detach().to("cpu", copy=True) for name, t in parameters.tensors.items() if resumed}
+        self.accept(parameters.tensors)
+
+    def watch_optimizers(self, on_jump: Callable[[dict[str, Tensor]], object] | None = None) -> None:
+        """Look for jumps before each step of an optimizer that has some of the parameters, while this object lives.
+
+        `on_jump` gets the tensors at once, before the step changes them.
+        """
+        self._on_jump = on_jump
+        _register_hooks()
+        _WATCHING.add(weakref.ref(self, _WATCHING.discard))
+
+    def accept(self, names: Iterable[str]) -> None:
+        """Take the current values of these parameters as known; call it after writing to them."""
+        tensors = self._parameters.tensors
+        for name in names:
+            mark, track = fingerprint(tensors[name]), self._tracks.get(name)
+            if track is not None and _comparable(track.mark, mark):
+                track.mark = mark
+            else:
+                self._tracks[name] = _Track(mark, *(torch.zeros_like(mark) for _ in range(3)))
+
+    def look(self, names: Iterable[str]) -> list[str]:
+        """Compare these parameters with their known values; return those that jumped, and note them for `take`."""
+        tensors = self._parameters.tensors
+        marks = {name: fingerprint(tensors[name]) for name in names}
+        for name, mark in list(marks.items()):
+            track = self._tracks.get(name)
+            if track is None or track.mark.shape != mark.shape:  # the binding deals with new and resized tensors
+                self.accept([name])
+                del marks[name]
+            elif not _comparable(track.mark, mark):
+                track.mark, track.step = track.mark.to(mark), track.step.to(mark)
+                track.window, track.last_window = track.window.to(mark), track.last_window.to(mark)
+        sizes = norms([mark - self._tracks[name].mark for name, mark in marks.items()])
+        edited = {name: size for name, size in zip(marks, sizes, strict=True) if size}
+        for name, mark in marks.items():
+            self._tracks[name].mark = mark
+        jumps = self._undone_if_resumed(self._large(edited, len(marks)) if edited else [], marks)
+        self._jumps |= dict.fromkeys(jumps)
+        if jumps and self._on_jump is not None:
+            self._on_jump({name: tensors[name].detach() for name in jumps})
+        return jumps
+
+    def marks(self) -> dict[str, Tensor]:
+        """Return the fingerprints of the known values."""
+        return {name: track.mark for name, track in self._tracks.items()}
+
+    def take(self) -> list[str]:
+        """Return the parameters that jumped since the last call."""
+        jumps, self._jumps = self._jumps, {}
+        return [name for name in jumps if name in self._parameters.tensors]
+
+    def trust_next_edit(self) -> None:
+        """Do not undo jumps in a resumed job: the user is restoring a checkpoint on purpose."""
+        self._resumed = {}
+
+    def optimized(self) -> list[str]:
+        """Return the parameters that some `torch.optim.Optimizer` steps. The others' changes may be manual updates."""
+        return [name for name in self._parameters.tensors if name in self._tracks and self._tracks[name].steps]
+
+    def end_window(self) -> list[str]:
+        """Begin the next window of steps. Return the parameters that no optimizer moved in this one."""
+        self._tracks = {name: track for name, track in self._tracks.items() if name in self._parameters.tensors}
+        sizes = norms([track.window for track in self._tracks.values()])
+        for track in self._tracks.values():
+            track.last_window, track.window = track.window, torch.zeros_like(track.window)
+        return [name for name, size in zip(self._tracks, sizes, strict=True) if not size]
+
+    def before_step(self, optimizer: torch.optim.Optimizer, names: Sequence[str]) -> None:
+        self.strangers = self._parameters.strangers(optimizer)
+        self.look(names)
+
+    def after_step(self, names: Sequence[str]) -> None:
+        self._since_whole += 1
+        for name in names:
+            track, mark = self._tracks[name], fingerprint(self._parameters.tensors[name])
+            track.step, track.mark, track.steps = mark - track.mark, mark, track.steps + 1
+            track.window = track.window + track.step
+
+    def names_in(self, optimizer: torch.optim.Optimizer) -> list[str]:
+        known = self._parameters.names
+        return [known[id(t)] for group in optimizer.param_groups for t in group["params"] if id(t) in known]
+
+    def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
+        """Return the jumps among edits of these sizes. Replacing NaN by numbers is one, and the reverse is not."""
+        tracks = [self._tracks[name] for name in edited]
+        scales = iter(norms([part for t in tracks for part in (t.mark, t.step, t.window, t.last_window)]))
+        real, above_window, above_step = [], [], False
+        for (name, size), track in zip(edited.items(), tracks, strict=True):
+            value, step, window, last_window = (next(scales) for _ in range(4))
+            if not math.isfinite(value) or size <= ROUNDING * value or track.is_routine(size):
+                continue
+            real.append(name)
+            above_step |= not size <= 2 * step
+            if not any(size <= 2 * movement for movement in (step, window, last_window)):
+                above_window.append(name)
+        if 2 * len(real) <= compared or not above_step:
+            return above_window
+        recurring, self._since_whole = self._since_whole < RECURRING, 0
+        return above_window if recurring else real
+
+    def _undone_if_resumed(self, jumps: list[str], compared: Iterable[str]) -> list[str]:
+        saved = {name: self._resumed.pop(name) for name in compared if name in self._resumed}
+        if undone := [name for name in jumps if name in saved]:
+            for name in undone:
+                self._parameters.tensors[name].data.copy_(saved[name])
+            self.accept(undone)
+            log.warning(
+                "%d parameters, such as %r, were changed before the first step of a resumed job, and get the job's "
+                "values back. Load initial weights before creating the binding", len(undone), undone[0],
+            )  # fmt: skip
+        return [name for name in jumps if name not in saved]
+
+
+class FrozenEdits:
+    """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
+
+    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
+        self._marks = _frozen_marks(tensors)
+        self._changed: set[str] = set()
+
+    def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
+        before, self._marks = self._marks, _frozen_marks(tensors)
+        kept = [name for name, mark in self._marks.items() if name in before and before[name].shape == mark.shape]
+        sizes = norms([self._marks[name] - before[name].to(self._marks[name]) for name in kept])
+        values = norms([self._marks[name] for name in kept])
+        changed = set(self._marks) - set(kept)
+        for name, size, value in zip(kept, sizes, values, strict=True):
+            # Merging an adapter and unmerging it again rounds twice.
+            if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
+                changed.add(name)
+        new, self._changed = changed - self._changed, changed
+        return {name: tensor for name, tensor in tensors.items() if name in new}
+
+    def accept(self, tensors: Mapping[str, Tensor]) -> None:
+        self._marks |= _frozen_marks(tensors)
+
+
+def fingerprint(tensor: Tensor) -> Tensor:
+    """Return a new 1-d tensor, in float32 or float64: a random projection of each block, or all of a small tensor."""
+    dtype = torch.float64 if tensor.dtype == torch.float64 else torch.float32
+    flat = tensor.detach().reshape(-1)
+    if len(flat) <= 16 * BLOCK:
+        return flat.to(dtype, copy=True)
+    whole, probe = len(flat) - len(flat) % BLOCK, _probe(dtype, flat.device)
+    parts = flat[:whole].view(-1, BLOCK).split(1 << 16)  # bounds the memory for converting half precision
+    # With `out`, autocast leaves the precision alone.
+    products = [torch.mv(part.to(dtype), probe, out=probe.new_empty(len(part))) for part in parts]
+    return torch.cat([*products, flat[whole:].to(dtype)])
+
+
+def norms(tensors: Sequence[Tensor]) -> list[float]:
+    """Return the norms, with one wait for the device."""
+    if not tensors:
+        return []
+    found: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
+    return found
+
+
+def _frozen_marks(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {
+        name: fingerprint(tensor)
+        for name, tensor in tensors.items()
+        if type(tensor) is torch.nn.Parameter and tensor.is_floating_point() and not tensor.is_meta
+    }
+
+
+def _comparable(first: Tensor, second: Tensor) -> bool:
+    return bool((first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device))
+
+
+@cache
+def _probe(dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.randn(BLOCK, generator=torch.Generator().manual_seed(0), device="cpu").to(device, dtype)
+
+
+@cache
+def _register_hooks() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _watching(optimizer: torch.optim.Optimizer) -> list[tuple[Edits, list[str]]]:
+    alive = filter(None, (reference() for reference in list(_WATCHING)))
+    return [(edits, names) for edits in alive if (names := edits.names_in(optimizer))]
+
+
+def _before_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    for edits, names in _watching(optimizer):
+        edits.before_step(optimizer, names)
+
+
+def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+    for edits, names in _watching(optimizer):
+        edits.after_step(names)

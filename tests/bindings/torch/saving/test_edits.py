@@ -1,0 +1,401 @@
+"""What users do to a model in mid-training gives the result of one process, under every binding, or is refused."""
+
+from __future__ import annotations
+
+import copy
+import io
+import logging
+from functools import partial
+
+import pytest
+
+import kvstore
+from kvstore.errors import ArrayError, ConfigError
+from kvstore.values.snapshot import latest_whole, resume_text
+from tests.kvstore.conftest import wait_for_snapshot
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from torch import nn  # noqa: E402
+from torch.nn.utils import parametrize, prune  # noqa: E402
+
+from kvstore.bindings.torch import (  # noqa: E402
+    DistributedOptimizer,
+    LocalSteps,
+    Module,
+    Trainer,
+    broadcast_parameters,
+)
+
+BINDINGS = ("LocalSteps", "delayed", "DistributedOptimizer", "Trainer", "servers")
+RATE = 0.02
+
+
+def linear(inputs, outputs, seed):
+    layer, generator = nn.Linear(inputs, outputs), torch.Generator().manual_seed(seed)
+    for weight in layer.parameters():
+        weight.data = torch.randn(weight.shape, generator=generator) / inputs**0.5
+    return layer
+
+
+def model(seed=0):
+    """The middle layers are large enough for a fingerprint that is a projection."""
+    layers = linear(5, 70, seed), linear(70, 70, seed + 100), linear(70, 70, seed + 200), linear(70, 1, seed + 300)
+    return nn.Sequential(layers[0], nn.Tanh(), layers[1], layers[2], layers[3])
+
+
+class Run:
+    """One rank's training with plain SGD; `binding` None is one process."""
+
+    def __init__(self, binding=None, store=None, frozen=(), **settings):
+        self.binding, self.store, self.rank = binding, store, store.rank if store else 0
+        self.net, self.steps = model(), 0
+        for place in frozen:
+            self.net[place].requires_grad_(False)
+        self.local = self.trainer = None
+        if binding in ("LocalSteps", "delayed"):
+            settings = {"compression_params": None, **settings}
+            settings |= {"delay": 1, "fragments": 2} if binding == "delayed" else {}
+            self.local = LocalSteps(self.net, 4, store, **settings)
+        elif binding == "Trainer":
+            self.trainer = Trainer(self.net, torch.optim.SGD, {"lr": RATE}, store)
+        elif binding == "servers":
+            self.trainer = Trainer(self.net, "sgd", {"learning_rate": RATE}, store)
+        self.new_optimizer()
+
+    def new_optimizer(self):
+        """What one process has to do as well once the model has other parameters."""
+        self.optimizer = torch.optim.SGD(self.net.parameters(), RATE)
+        if self.binding == "DistributedOptimizer":
+            self.optimizer = DistributedOptimizer(self.optimizer, self.net.named_parameters(), self.store)
+
+    def train(self, steps, own_data=False):
+        for _ in range(steps):
+            generator = torch.Generator().manual_seed(self.steps + 1000 * self.rank * own_data)
+            inputs = torch.randn(8, 5, generator=generator).to(self.net[0].bias.dtype)
+            self.net.zero_grad()
+            (self.net(inputs) - inputs.sum(1, keepdim=True).sin()).square().mean().backward()
+            (self.trainer or self.optimizer).step()
+            if self.local:
+                self.local.step()
+            self.steps += 1
+        return self
+
+    def weights(self):
+        return {name: tensor.clone() for name, tensor in self.net.state_dict().items()}
+
+
+class Adapted(nn.Module):
+    """A layer with a low-rank adapter, as peft makes it."""
+
+    def __init__(self, base):
+        super().__init__()
+        self.base, self.down, self.up = base, linear(70, 2, 1), linear(2, 70, 2)
+
+    def forward(self, inputs):
+        return self.base(inputs) + 0.1 * inputs @ self.down.weight.T @ self.up.weight.T
+
+
+def load(run):
+    run.net.load_state_dict(model(1).state_dict())
+
+
+def roll_back(run):
+    earlier = run.weights()
+    run.train(7).net.load_state_dict(earlier)
+
+
+def load_on_rank_0_and_broadcast(run):
+    if run.rank == 0:
+        run.net.load_state_dict(model(2).state_dict())
+    if run.store:
+        broadcast_parameters(run.net, kvstore=run.store)
+
+
+def assign(run):
+    run.net.load_state_dict(model(3).state_dict(), assign=True)
+    run.new_optimizer()
+
+
+def set_data(run):
+    run.net[2].weight.data = model(4)[2].weight.data
+    run.net[3].weight.data[:3] = 0.5
+
+
+def clamp_at_every_step(run):
+    for _ in range(5):
+        run.net[0].weight.data.clamp_(-0.3, 0.3)
+        run.train(1)
+
+
+def swap_for_evaluation(run):
+    if run.rank == 0:
+        own = run.weights()
+        run.net.load_state_dict(model(5).state_dict())
+        run.net.load_state_dict(own)
+
+
+def copy_and_save(run):
+    torch.save(run.net, io.BytesIO())
+    copy.deepcopy(run.net)(torch.ones(5)).backward()
+
+
+def freeze_and_unfreeze(run):
+    run.net[0].requires_grad_(False)
+    run.train(9).net[0].requires_grad_(True)
+
+
+def unfreeze(run):
+    run.net[3].requires_grad_(True)
+    run.new_optimizer()
+
+
+def resize_head(run):
+    run.net[4] = linear(70, 3, 6)
+    run.new_optimizer()
+
+
+def tie(run):
+    run.net[3].weight = run.net[2].weight
+    run.new_optimizer()
+
+
+def to_double(run):
+    run.net.double()
+    run.new_optimizer()
+
+
+def add_a_mask(run):
+    prune.l1_unstructured(run.net[0], "weight", 0.5)
+    run.new_optimizer()
+
+
+def add_a_parametrization(run):
+    parametrize.register_parametrization(run.net[4], "weight", nn.Tanh())
+    run.new_optimizer()
+
+
+def add_and_merge_an_adapter(run):
+    run.net[2] = adapted = Adapted(run.net[2].requires_grad_(False))
+    run.new_optimizer()
+    run.train(5)
+    adapted.base.weight.data += 0.1 * adapted.up.weight.data @ adapted.down.weight.data
+    run.net[2] = adapted.base
+    run.new_optimizer()
+
+
+EDITS = (
+    unfreeze, load, roll_back, load_on_rank_0_and_broadcast, assign, set_data, clamp_at_every_step, swap_for_evaluation,
+    copy_and_save, freeze_and_unfreeze, resize_head, add_and_merge_an_adapter, tie, to_double, add_a_mask,
+    add_a_parametrization,
+)  # fmt: skip
+
+
+def assert_same(found, expected, tolerance=0.0):
+    torch.testing.assert_close(found, expected, rtol=tolerance, atol=tolerance)
+
+
+def warnings_in(caplog):
+    return [text for name, level, text in caplog.record_tuples if name == "kvstore" and level >= logging.WARNING]
+
+
+def through_all_edits(binding, store):
+    run, seen = Run(binding, store, frozen=[3]).train(1), {}
+    for edit in EDITS:
+        edit(run)
+        seen[edit.__name__] = run.train(5).weights()
+    return seen, run.train(8 - run.steps % 4, own_data=True).weights()
+
+
+@pytest.fixture(scope="module")
+def expected():
+    return through_all_edits(None, None)[0]
+
+
+@pytest.mark.parametrize("binding", BINDINGS)
+def test_each_edit_gives_the_weights_of_one_process(make_job, binding, expected, caplog):
+    """With equal data every binding follows one process. With data of their own, ranks must still end up equal."""
+    (first, end), (second, other_end) = make_job(2, 2).parallel(partial(through_all_edits, binding))
+    for found in (first, second):
+        assert_same(found, expected, 2e-5)
+    if binding != "delayed":  # which always has a round in flight
+        assert_same(end, other_end)
+    assert warnings_in(caplog) == []
+
+
+@pytest.mark.parametrize("binding", ["LocalSteps", "delayed"])
+def test_weights_loaded_late_are_neither_compressed_nor_accelerated(make_job, binding):
+    """Two bits and a momentum of 0.9: loading after wrapping gives the bits of loading before."""
+
+    def train(store, late):
+        run = Run(binding, store, outer_momentum=0.9, compression_params={"type": "eden"}) if late else None
+        if late:
+            load(run)
+        else:
+            run = Run()
+            load(run)
+            extra = {"delay": 1, "fragments": 2} if binding == "delayed" else {}
+            run.local = LocalSteps(run.net, 4, store, {"type": "eden"}, outer_momentum=0.9, **extra)
+            run.rank = store.rank
+        return run.train(12, own_data=True).weights()
+
+    assert_same(*(make_job(2, 1).parallel(partial(train, late=late)) for late in (True, False)))
+
+
+def test_a_rollback_clears_the_outer_momentum_and_a_frozen_layer_stays(make_job):
+    def train(store):
+        run = Run("LocalSteps", store, outer_momentum=0.9, compression_params={"type": "eden"}).train(4, True)
+        earlier = run.weights()
+        run.train(6, True).net.load_state_dict(earlier)
+        run.optimizer.param_groups[0]["lr"] = 0.0
+        assert_same(run.train(6, True).weights(), earlier)
+        run.optimizer.param_groups[0]["lr"] = RATE
+        run.train(4, True).net[2].requires_grad_(False)
+        frozen = run.train(4, True).weights()
+        later = run.train(8, True).weights()
+        assert torch.equal(later["2.weight"], frozen["2.weight"])
+        assert not torch.equal(later["3.weight"], frozen["3.weight"])
+
+    make_job(2, 1).parallel(train)
+
+
+def test_masks_at_every_step_are_training_and_stay_compressed(make_job):
+    mask = torch.rand(70, 70, generator=torch.Generator().manual_seed(0)) < 0.5
+
+    def train(store):
+        run, calls = Run("LocalSteps", store, compression_params={"type": "eden"}), []
+        set_value = store.set_value
+        store.set_value = lambda keys, *args, **options: (calls.append(keys), set_value(keys, *args, **options))
+        for _ in range(24):
+            run.net[2].weight.data.mul_(mask if run.steps else 1)
+            run.train(1, True)
+        return calls
+
+    assert make_job(2, 1).parallel(train) == [[["2.weight"]], []]  # only the first masking is a jump
+
+
+@pytest.mark.parametrize("binding", BINDINGS)
+def test_a_layer_reinitialized_with_other_seeds_becomes_that_of_rank_0(make_job, binding, caplog):
+    def train(store):
+        run = Run(binding, store).train(2)
+        run.net[2].load_state_dict(linear(70, 70, 7 + store.rank).state_dict())
+        return run.train(10).net[2].weight.detach()
+
+    first, second = make_job(2, 1).parallel(train)
+    assert_same(first, second, 1e-3 if binding == "delayed" else 0)
+    assert (first - linear(70, 70, 7).weight).norm() < 0.05 * first.norm()
+    assert [text for text in warnings_in(caplog) if "rank 0" in text] == warnings_in(caplog) != []
+
+
+@pytest.mark.parametrize("binding", ["LocalSteps", "delayed", "servers"])
+def test_a_load_on_rank_0_alone_reaches_all_where_servers_hold_the_weights(make_job, binding):
+    def train(store):
+        run = Run(binding, store).train(1)
+        if store.rank == 0:
+            load(run)
+        return run.train(7).net[2].weight.detach()
+
+    for weight in make_job(2, 1).parallel(train):
+        assert (weight - model(1)[2].weight).norm() < 0.05 * weight.norm()
+
+
+@pytest.mark.parametrize(("binding", "frozen"), [("DistributedOptimizer", []), ("Trainer", []), ("LocalSteps", [3])])
+def test_a_load_on_one_rank_is_refused_where_they_do_not(make_job, binding, frozen):
+    def train(store):
+        run = Run(binding, store, frozen).train(3)
+        if store.rank == 0:
+            load(run)
+        elif binding == "LocalSteps":
+            return store.close()
+        run.train(1)
+        return store.close()
+
+    error, _ = make_job(2, 1).errors(train)
+    assert isinstance(error, ConfigError)
+    assert "not all ranks did: make the change on every rank, or call broadcast_parameters" in str(error)
+
+
+def test_add_param_group_of_a_distributed_optimizer(make_job):
+    def train(store):
+        run = Run(store and "DistributedOptimizer", store).train(2)
+        run.net.append(linear(1, 1, run.rank))
+        run.optimizer.add_param_group({"params": run.net[5].parameters(), "lr": 0.01})
+        return run.train(3).weights(), run.train(2, own_data=True).weights()
+
+    (first, end), (_, other_end) = make_job(2, 1).parallel(train)
+    assert_same(first, train(None)[0], 1e-6)
+    assert_same(end, other_end)
+
+
+def test_what_a_distributed_optimizer_cannot_follow_is_refused_with_the_remedy():
+    def new():
+        return Run("DistributedOptimizer", kvstore.create("local")).train(1)
+
+    run = new()
+    run.net.double()
+    with pytest.raises(ArrayError, match=r"changed its dtype to torch\.float64: make a new DistributedOptimizer"):
+        run.train(1)
+    run = new()
+    run.optimizer.wrapped.add_param_group({"params": run.net.append(linear(1, 1, 0))[5].parameters()})
+    with pytest.raises(ConfigError, match="call add_param_group of the DistributedOptimizer"):
+        run.train(1)
+
+
+def test_local_steps_of_a_list_warns_of_new_parameters_and_takes_them_by_rebind(make_job, caplog):
+    def train(store):
+        run = Run()
+        run.rank, run.local = store.rank, LocalSteps(run.net.named_parameters(), 4, store)
+        run.optimizer.add_param_group({"params": run.net.append(linear(1, 1, store.rank))[5].parameters()})
+        run.train(2, True).local.rebind(run.net)
+        return run.train(2, True).weights()
+
+    assert_same(*make_job(2, 1).parallel(train))
+    assert ["call local.rebind(model)" in text for text in warnings_in(caplog)] == [True, True]
+
+
+def test_a_checkpoint_without_the_servers_file_is_not_compressed(make_job):
+    def save(store):
+        run = Run("LocalSteps", store, compression_params={"type": "eden"}).train(8, True)
+        return run.weights(), run.local.state_dict()
+
+    def resume(store):
+        run = Run("LocalSteps", store, compression_params={"type": "eden"}, outer_momentum=0.9)
+        run.local.load_state_dict(saved[store.rank][1])
+        run.net.load_state_dict(saved[store.rank][0])
+        run.optimizer.param_groups[0]["lr"] = 0.0
+        return run.train(4).weights()
+
+    saved = make_job(2, 1).parallel(save)
+    assert_same(make_job(2, 1).parallel(resume), [weights for weights, _ in saved])
+
+
+@pytest.mark.parametrize("binding", ["LocalSteps", "DistributedOptimizer", "servers"])
+def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progress(make_job, binding, tmp_path, caplog):
+    def train(store, steps):
+        run = Run(binding, store)
+        resumed = run.weights()
+        load(run)
+        if store.joined_at:
+            run.optimizer.param_groups[0]["lr"] = 0.0
+            run.trainer and run.trainer.set_learning_rate(0.0)
+        run.train(steps)
+        wait_for_snapshot(store)
+        return resumed, run.weights()
+
+    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(partial(train, steps=12))
+    for resumed, end in make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=4)):
+        assert not torch.equal(resumed["0.weight"], model(1)[0].weight)
+        assert_same(end, resumed)
+    assert any("get the job's values back" in text for text in warnings_in(caplog))
+
+
+def test_a_module_fits_weights_loaded_through_data_and_a_new_head():
+    module = Module(model(), nn.functional.mse_loss, "local", optimizer="sgd", optimizer_params={"learning_rate": RATE})
+    alone, batch = Run(), (torch.ones(4, 5), torch.ones(4, 3))
+    for net in (module.net, alone.net):
+        net[2].weight.data.mul_(0.5)
+        net[4] = linear(70, 3, 0)
+    module.fit([batch])
+    nn.functional.mse_loss(alone.net(batch[0]), batch[1]).backward()
+    torch.optim.SGD(alone.net.parameters(), RATE).step()
+    assert_same(module.net.state_dict(), alone.weights(), 1e-6)
