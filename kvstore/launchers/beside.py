@@ -29,6 +29,7 @@ from kvstore.config import ENVIRONMENT, Config, environment_of, read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.guard import Guard
 from kvstore.launchers.place import Place, find_place
+from kvstore.launchers.resume import find_starting_point
 from kvstore.machines.thread import AtExit
 from kvstore.network.addresses import is_loopback, outward_host, resolve
 from kvstore.network.security import user_secret
@@ -39,7 +40,7 @@ FIRST_PORT, PORTS = 20_000, 10_000
 PATIENCE = 5.0  # seconds that scheduler and servers get to tell the others that this worker failed
 SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
 RETRY = 0.1  # seconds between two looks for the scheduler
-SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers")
+SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "snapshot_dir", "resume")
 """The settings that all processes of a job share."""
 _KEY = "gradkv"
 _torch_stores: list[Any] = []  # they live as long as this process
@@ -104,7 +105,11 @@ def describe_job(place: Place, config: Config, servers: int) -> dict[str, Any]:
     secret = ""
     if not (config.secret or config.insecure):
         secret = _digest(f"{place.step} {user_secret()}") if place.step else secrets.token_hex(16)
-    return dict(zip(SHARED, (root, port, name, secret, place.workers, servers), strict=True))
+    start = find_starting_point(config.snapshot_dir, config.resume)
+    if start.resume and place.rank == 0:
+        _log.warning("resuming from %s", start.description)
+    shared = root, port, name, secret, place.workers, servers, start.directory, start.resume
+    return dict(zip(SHARED, shared, strict=True))
 
 
 def open_torch_store(seconds: float) -> Any:

@@ -6,6 +6,8 @@ a snapshot exists as soon as its last part does. The hex digits are a hash of th
 
 Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can go on
 without these files, which dead workers and those on other machines do not write.
+
+A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,7 +40,7 @@ PAUSE_BUDGET = 60.0
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
-_CHUNKS, _USER_STATE = "chunks", "user_state"  # in the `extra` of a part
+_CHUNKS, _USER_STATE, _RUN = "chunks", "user_state", "run"  # in the `extra` of a part
 
 
 class Snapshot(NamedTuple):
@@ -79,11 +82,17 @@ def short_name(job: str) -> str:
 
 
 def write_part(
-    snapshot: Snapshot, part: int, chunks: Sequence[HeldChunk], optimizer: Mapping[str, Any], user_state: UserState
+    snapshot: Snapshot,
+    part: int,
+    chunks: Sequence[HeldChunk],
+    optimizer: Mapping[str, Any],
+    user_state: UserState,
+    earlier_jobs: Sequence[str] = (),
 ) -> None:
-    """Write one part; once this job has `KEPT` complete snapshots, remove older ones and other jobs'.
+    """Write one part; once this job has `KEPT` complete snapshots, remove the older ones of its run.
 
-    `optimizer` is the specification of the servers' one, as plain data; empty for none. Raises CheckpointError.
+    `optimizer` is the specification of the servers' one, as plain data; empty for none. `earlier_jobs` is the result
+    of `jobs_resumed`; files of any other job are never removed. Raises CheckpointError.
     """
     checkpoint = Checkpoint(
         arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
@@ -92,6 +101,7 @@ def write_part(
         extra={
             _CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
             _USER_STATE: user_state,
+            _RUN: earlier_jobs[0] if earlier_jobs else snapshot.job,
         },
     )  # fmt: skip
     write_checkpoint(snapshot.part(part), checkpoint, PAUSE_BUDGET)
@@ -99,7 +109,7 @@ def write_part(
         rounds = [earlier.round for earlier in complete(parts_in(snapshot.folder)) if earlier.job == snapshot.job]
         for path in snapshot.folder.iterdir() if len(rounds) >= KEPT else ():
             name = _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)
-            if name and (name[2] != snapshot.job or int(name[1]) < rounds[-KEPT]):
+            if name and (name[2] in earlier_jobs or (name[2] == snapshot.job and int(name[1]) < rounds[-KEPT])):
                 path.unlink(missing_ok=True)  # another server may have been faster
     except OSError as error:
         folder = str(snapshot.folder)
@@ -120,20 +130,40 @@ def complete(found: Mapping[Snapshot, set[int]]) -> list[Snapshot]:
     return sorted(snapshot for snapshot, parts in found.items() if len(parts) == snapshot.parts)
 
 
+def run_of(snapshot: Snapshot, part: int = 0) -> str:
+    """Return the run that wrote a snapshot. In older files, which name none, each job is a run of its own."""
+    return str(read_header(snapshot.part(part)).extra.get(_RUN, snapshot.job))
+
+
 def resume_text(snapshot: Snapshot) -> str:
     """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
-    user_state = read_header(snapshot.part(0)).extra.get(_USER_STATE)
-    return json.dumps([str(snapshot.folder), *snapshot[1:], user_state])
+    user_state, run = read_header(snapshot.part(0)).extra.get(_USER_STATE), run_of(snapshot)
+    jobs = set()
+    for other, parts in parts_in(snapshot.folder).items():
+        with suppress(CheckpointError):  # a damaged file is not known to belong to this run
+            if run_of(other, min(parts)) == run:
+                jobs.add(other.job)
+    return json.dumps([str(snapshot.folder), *snapshot[1:], user_state, [run, *sorted(jobs - {run})]])
 
 
 def resumed(text: str) -> tuple[Snapshot, UserState]:
     """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is malformed."""
+    folder, number, job, parts, user_state, _ = _decoded(text)
+    return Snapshot(Path(folder), number, job, parts), check_user_state(user_state)
+
+
+def jobs_resumed(text: str) -> list[str]:
+    """Return the earlier jobs of the run, beginning with its first, from `resume_text`; none if `text` is empty."""
+    return _decoded(text)[-1] if text else []
+
+
+def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
     try:
-        folder, number, job, parts, user_state = msgspec.json.decode(text, type=tuple[str, int, str, int, object])
-        return Snapshot(Path(folder), number, job, parts), check_user_state(user_state)
+        return msgspec.json.decode(text, type=tuple[str, int, str, int, object, list[str]])
     except msgspec.DecodeError as error:
-        text = f"KVSTORE_RESUME is set by `kvstore-server launch --resume DIR` only: {error}"
-        raise ConfigError(text) from error
+        raise ConfigError(
+            f"KVSTORE_RESUME={text} needs a launcher: start the job by `gradkv launch`, torchrun, srun or Ray"
+        ) from error
 
 
 def latest_whole(folder: Path) -> Snapshot:

@@ -37,7 +37,7 @@ from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.snapshot import SnapshotWriter, at_once
 from kvstore.terms import Failure, Frame, Role
 from kvstore.values.checkpoint import in_a_hurry
-from kvstore.values.snapshot import Snapshot, resumed, short_name
+from kvstore.values.snapshot import Snapshot, jobs_resumed, resumed, short_name
 
 log = logging.getLogger("kvstore.server")
 Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
@@ -66,7 +66,7 @@ class ServerMachine(MemberMachine):
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """Messages of workers that heard of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
-        self._snapshots = SnapshotWriter(write)
+        self._snapshots = SnapshotWriter(write, jobs_resumed(config.resume))
         self._under_way: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
         self._workers: dict[int, str] = {}

@@ -8,7 +8,7 @@ enough; the optimizer's arrays are, so they are copied.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -44,11 +44,12 @@ class _Part:
 class SnapshotWriter:
     """Takes one snapshot at a time; a later one takes the place of one that does not get done."""
 
-    def __init__(self, submit: Callable[[Callable[[], None]], object]) -> None:
-        """`submit` runs the call that writes the file, perhaps in another thread."""
+    def __init__(self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = ()) -> None:
+        """`submit` runs the call that writes the file, perhaps in another thread. `earlier_jobs`: see `write_part`."""
         self.user_state: UserState = {}
         """The user's state that came with the last snapshot, which the server tells in its status."""
         self._submit = submit
+        self._earlier_jobs = earlier_jobs
         self._part: _Part | None = None
 
     def take(self, message: TakeSnapshot, shard: Shard, snapshot: Snapshot, server: int) -> Future[None]:
@@ -80,7 +81,14 @@ class SnapshotWriter:
             self._part.written.set_exception(KVStoreError(text))
         self.user_state = message.user_state
         optimizer: dict[str, Any] = msgspec.json.decode(shard.optimizer or "{}")
-        write = partial(write_part, snapshot, server, optimizer=optimizer, user_state=message.user_state)
+        write = partial(
+            write_part,
+            snapshot,
+            server,
+            optimizer=optimizer,
+            user_state=message.user_state,
+            earlier_jobs=self._earlier_jobs,
+        )
         part = self._part = _Part(asked, write, len(wanted), sums=not optimizer)
         for stored, chunk, number in wanted:
             chunk.after_round = partial(self._look, part, stored, chunk, number)

@@ -33,7 +33,7 @@ from kvstore.terms import Key, Role
 from kvstore.values.checkpoint import Checkpoint, write_checkpoint
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
-from kvstore.values.snapshot import PAUSE_BUDGET, HeldChunk, Snapshot, short_name, write_part
+from kvstore.values.snapshot import PAUSE_BUDGET, HeldChunk, Snapshot, jobs_resumed, short_name, write_part
 from kvstore.values.state import VALUE
 
 log = logging.getLogger("kvstore")
@@ -54,6 +54,7 @@ class Snapshots:
         self._machine = machine
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
+        self._earlier_jobs = jobs_resumed(config.resume)
         self._every = config.snapshot_every
         self._rank = machine.member.rank or 0
         self._on = on and bool(config.snapshot_dir)
@@ -153,7 +154,7 @@ class Snapshots:
                 write_checkpoint(snapshot.worker_file(self._rank), Checkpoint(arrays), PAUSE_BUDGET)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
-                write_part(snapshot, self._num_servers, chunks, {}, user_state)
+                write_part(snapshot, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
 
         if self._writes_own_file or model:
             self._writers.append(threading.Thread(target=_logging_failure, args=(number, write), daemon=False))

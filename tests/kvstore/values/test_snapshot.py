@@ -15,6 +15,7 @@ from kvstore.values.progress import check_user_state
 from kvstore.values.snapshot import (
     HeldChunk,
     Snapshot,
+    jobs_resumed,
     latest_whole,
     read_snapshot,
     resume_text,
@@ -72,18 +73,31 @@ def test_the_last_two_stay(tmp_path: Path) -> None:
 
 
 def test_nothing_older_is_removed_before_two_newer_ones_are_complete(tmp_path: Path) -> None:
-    """A job that went on from round 200 left the part of one server, then died too."""
     write(tmp_path, 100, "aaaaaaaa")
     write(tmp_path, 200, "aaaaaaaa")
-    write(tmp_path, 300, "bbbbbbbb")
-    write_part(Snapshot(tmp_path, 400, "bbbbbbbb", 2), 0, [], OPTIMIZER, {})
+    earlier = jobs_resumed(resume_text(latest_whole(tmp_path)))
+    for number, part in ((300, 0), (300, 1), (400, 0)):
+        write_part(Snapshot(tmp_path, number, "bbbbbbbb", 2), part, [], OPTIMIZER, {}, earlier)
     assert rounds(tmp_path) == {100, 200, 300, 400}
-    write_part(Snapshot(tmp_path, 400, "bbbbbbbb", 2), 1, [], OPTIMIZER, {})
+    write_part(Snapshot(tmp_path, 400, "bbbbbbbb", 2), 1, [], OPTIMIZER, {}, earlier)
     assert rounds(tmp_path) == {300, 400}
 
 
-def test_a_setting_of_ones_own_is_refused() -> None:
-    with pytest.raises(ConfigError, match="is set by `kvstore-server launch --resume DIR` only"):
+def test_a_job_removes_the_files_of_its_whole_run_and_of_no_other(tmp_path: Path) -> None:
+    write(tmp_path, 1, "ffffffff")
+    write(tmp_path, 100, "aaaaaaaa")
+    for job, numbers in (("bbbbbbbb", [200]), ("cccccccc", [300, 400, 500])):
+        earlier = jobs_resumed(resume_text(latest_whole(tmp_path)))
+        for number in numbers:
+            write_part(Snapshot(tmp_path, number, job, 1), 0, [], OPTIMIZER, {}, earlier)
+    assert rounds(tmp_path) == {1, 400, 500}
+    for number in (5, 10, 15):  # a job that did not resume
+        write(tmp_path, number, "dddddddd")
+    assert rounds(tmp_path) == {1, 10, 15, 400, 500}
+
+
+def test_a_directory_needs_a_launcher() -> None:
+    with pytest.raises(ConfigError, match="KVSTORE_RESUME=/saved needs a launcher"):
         resumed("/saved")
 
 

@@ -1,0 +1,57 @@
+"""Decides which checkpoint a job resumes from. Every launcher asks here, before each start of a job."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from kvstore.errors import CheckpointError, ConfigError
+from kvstore.values.checkpoint import remove_drafts
+from kvstore.values.snapshot import complete, latest_whole, parts_in, resume_text, run_of
+
+
+class StartingPoint(NamedTuple):
+    """Where a job starts.
+
+    directory: the absolute path at which it writes checkpoints; '' if it writes none.
+    resume: the value of KVSTORE_RESUME for its processes; '' if it starts from scratch.
+    description: names the checkpoint for users; '' if it starts from scratch.
+    """
+
+    directory: str = ""
+    resume: str = ""
+    description: str = ""
+
+
+def find_starting_point(directory: str, resume: str) -> StartingPoint:
+    """Create the checkpoint directory, and find the latest usable checkpoint. No process of the job may be running.
+
+    Args:
+        directory: the user's `--checkpoint-dir`, or ''. The job resumes from it if it holds a checkpoint.
+        resume: the user's `--resume`, or ''. It must hold a checkpoint, and is the default of `directory`.
+
+    Raises:
+        CheckpointError: a directory cannot be used, `resume` has no checkpoint, or all checkpoints are damaged.
+        ConfigError: `directory` holds checkpoints that do not continue the one in `resume`.
+    """
+    if not (directory or resume):
+        return StartingPoint()
+    path = Path(directory or resume).resolve()
+    source = latest_whole(Path(resume).resolve()) if resume else None
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        remove_drafts(path)
+        is_used = bool(complete(parts_in(path)))
+    except OSError as error:
+        raise CheckpointError(f"the checkpoint directory {path} cannot be used: {error}", path=str(path)) from error
+    if is_used and (source is None or source.folder != path):
+        latest = latest_whole(path)
+        if source is not None and (run_of(latest) != run_of(source) or latest.round < source.round):
+            raise ConfigError(
+                f"the checkpoint directory {path} holds round {latest.round} of a run that does not continue "
+                f"{source}: choose an empty --checkpoint-dir, or omit --resume to continue that run"
+            )
+        source = latest
+    if source is None:
+        return StartingPoint(str(path))
+    return StartingPoint(str(path), resume_text(source), str(source))
