@@ -34,6 +34,15 @@ class TransportName(StrEnum):
     IPC = "ipc"
 
 
+class ProgressMode(StrEnum):
+    """`auto`: a bar on a terminal, else log lines."""
+
+    AUTO = "auto"
+    BAR = "bar"
+    LOG = "log"
+    OFF = "off"
+
+
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of one process of a job. `ENVIRONMENT` names the variable of each field.
 
@@ -52,7 +61,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     secret: shared by all processes of a job; it lets them connect across machines, see `kvstore.network.security`.
     heartbeat: seconds between signs of life.
     dead_after: seconds of silence after which a process without a connection is lost.
-    timeout: seconds that an operation waits for others.
+    timeout: seconds that an operation waits while no transfer makes progress.
     join_timeout: seconds to wait at the start for the others, once the scheduler has answered; None: as `timeout`.
     retry: seconds after which a gossip worker repeats what was not answered. Pushes and pulls are repeated only when
         their connection was lost, and then at once.
@@ -69,6 +78,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         2 to 30 seconds, the sooner the smaller the model is.
     resume: from which snapshot workers go on: `launch --resume` sets it.
     trace: a file that gets all that servers and workers do in each round; see `kvstore.machines.trace`.
+    progress: how a worker shows a long transfer: bar, log, off, or auto for a bar on a terminal and else log lines.
     log: the least level that is written: debug, info, warning, error or critical.
     """
 
@@ -107,6 +117,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
     resume: str = ""
     trace: str = ""
+    progress: ProgressMode = ProgressMode.AUTO
     log: str = "warning"
 
     def __repr__(self) -> str:

@@ -17,6 +17,7 @@ from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held, interruptible, postpone
 from kvstore.machines.thread import AtExit
+from kvstore.machines.transfer import Transfer
 
 log = logging.getLogger("kvstore")
 
@@ -146,10 +147,13 @@ class Calls:
         self._at_exit = AtExit(self._close_at_exit)
 
     def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
-        """Make an `Operation` of so many parts and with these callbacks, which has `longer` seconds more than usual."""
+        """Make an `Operation` of so many parts and with these callbacks, and the usual timeout.
+
+        With `longer`, it has that many seconds more, for work on a server. Progress elsewhere does not extend those.
+        """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
-        operation = Operation(what, deadline, parts, started=now, on_acknowledged=self._budget.give, **callbacks)
+        operation = Operation(what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks)
         text = f"{what} was interrupted; what it pushed is delivered"
         operation.handle.interrupted = lambda: self._give_up(operation, KVStoreError(text))
         return operation
@@ -211,19 +215,44 @@ class Calls:
     def _wait_for(self, size: int, deadline: float, otherwise: str) -> KVStoreError | None:
         try:
             with self._waiting(), interruptible():
-                self._budget.wait_for_room(deadline, size, otherwise)
+                self._wait_while_moving(size, deadline, otherwise)
         except KVStoreError as error:
             return error
         except BaseException as error:
             postpone(error)
         return None
 
+    def _wait_while_moving(self, size: int, deadline: float, otherwise: str) -> None:
+        while True:
+            try:
+                return self._budget.wait_for_room(deadline, size, otherwise)
+            except OperationTimeoutError:
+                deadline = self._extended_until()
+                if deadline <= time.monotonic():
+                    raise
+
+    def _extended_until(self) -> float:
+        """Return when the timeout ends that began with the latest progress in the job."""
+        session = self._thread.machine.session
+        return 0.0 if session is None else session.extended_at + self._config.timeout
+
+    @contextlib.contextmanager
+    def showing(self, what: str, size: int) -> Iterator[None]:
+        """Show the progress of the block's pulls and requests, whose sizes add up to `size`, if they take long."""
+        machine = self._thread.machine
+        before = machine.session.covered if machine.session else 0
+        machine.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
+        try:
+            yield
+        finally:
+            machine.announced = None
+
     def run(self, what: str, requests: Sequence[Request], longer: float = 0.0) -> list[Answer]:
         """Send requests and return their answers. Waits `longer` seconds more than usual if need be.
 
         Raises what the operation ended with.
         """
-        self.start(what, requests, longer=longer).wait(self._config.timeout + longer + GRACE)
+        self.wait(self.start(what, requests, longer=longer), longer)
         return [request.answer for request in requests if request.answer is not None]
 
     def run_in_waves(self, what: str, requests: Iterable[Request]) -> list[Answer]:
@@ -233,8 +262,18 @@ class Calls:
             answers += self.run(what, wave)
         return answers
 
-    def wait(self, handle: Handle) -> Any:
-        return handle.wait(self._config.timeout + GRACE)
+    def wait(self, handle: Handle, longer: float = 0.0) -> Any:
+        """Wait for an operation. The worker's thread ends it at its deadline; the limit here is for a stuck thread."""
+        limit = self._config.timeout + longer + GRACE
+        while True:
+            try:
+                return handle.wait(limit)
+            except OperationTimeoutError:
+                limit = self._extended_until() + GRACE - time.monotonic()
+                if not handle.done() and limit <= 0:
+                    raise
+            if handle.done():
+                return handle.wait()
 
     def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
         """Remember a push that is under way. Nobody waits for a `deferred` one, so a later call raises its error."""
@@ -261,7 +300,8 @@ class Calls:
         with self._guard:
             waiting = list(self._background)
         for handle in waiting:
-            handle.join(self._config.timeout + GRACE)
+            while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self._extended_until():
+                pass
         for handle in waiting:
             if not handle.done():
                 self.wait(handle)

@@ -115,6 +115,10 @@ class DistKey:
         """Return where the chunk's elements are in the flat key."""
         return self._parts[chunk]
 
+    def chunk_bytes(self, chunk: int) -> int:
+        part = self._parts[chunk]
+        return (part.stop - part.start) * self.dtype.itemsize
+
     @property
     def nbytes(self) -> int:
         return self.elements * self.dtype.itemsize
@@ -124,7 +128,7 @@ class DistKey:
         """The sizes in bytes of the pieces that are placed on servers: the entire key, or each chunk."""
         if self.on_one_server:
             return [self.nbytes]
-        return [(part.stop - part.start) * self.dtype.itemsize for part in self._parts]
+        return [self.chunk_bytes(chunk) for chunk in self.chunks]
 
     def server(self, chunk: int) -> int:
         """Return the server that holds a chunk."""

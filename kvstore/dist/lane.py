@@ -115,6 +115,8 @@ class Lane:
         self.complaint = ""
         """Why the peer last refused a message that it could not read."""
         self.disconnected = False
+        self.notified_at = -math.inf
+        """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
         self.requests: dict[int, Request] = {}
         self._config = config
         self._rank = rank

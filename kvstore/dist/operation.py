@@ -48,11 +48,19 @@ class Operation:
     """Hears of the error that ends the operation, before the caller does."""
     on_acknowledged: Callable[[int], None] = lambda size: None
     """Hears the size in bytes of each pushed chunk that the server has, or that is given up."""
+    extends: bool = True
+    """Whether progress moves the deadline."""
 
     def __post_init__(self) -> None:
+        self.timeout, self.all_parts = self.deadline - self.started, self.parts
         self.handle = Handle(self.what)
         if not self.parts:
             self.part_done()
+
+    def extend(self, progressed_at: float) -> None:
+        """Let the timeout run from the time of some progress."""
+        if self.extends:
+            self.deadline = max(self.deadline, progressed_at + self.timeout)
 
     def fail(self, error: KVStoreError) -> None:
         """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""
@@ -157,6 +165,8 @@ class Request:
     message: Message
     frames: Sequence[Frame] = ()
     answer: Answer | None = None
+    size: int = 0
+    """The bytes of the keys' values that it deals with, however many are sent for them."""
     operation: Operation = field(init=False)
 
     def send(self, sequence: int, now: float) -> Send:

@@ -34,6 +34,11 @@ then opened anew, which drops what was queued for it, and what is unanswered the
 push once, and ask by `Again` for one that came too early to be kept. A deadline ends the wait of the caller, but not
 the delivery of its pushes, because the other workers wait for these rounds.
 
+Deadlines. An operation times out when nothing has moved for its timeout. Progress of this worker's own transfers
+extends all its operations. Progress of other workers extends an operation only if each process that it waits for has
+said so (`Progress`), so a broken link times out while the rest of the job goes on. Pulling the same version of a value
+over and over is no progress.
+
 Memory. What is pushed is encoded, or copied, before it comes here, so the caller may change its arrays at once. Pulled
 values are written to the caller's arrays until the operation is done, and never after.
 """
@@ -41,6 +46,7 @@ values are written to the caller's arrays until the operation is done, and never
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable, Sequence
 
 from kvstore.config import Config
@@ -49,8 +55,12 @@ from kvstore.dist.operation import Answer, Operation, Part, Pull, Push, Request,
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, server_address
 from kvstore.machines.trace import DECODE, SEND, Timer
-from kvstore.network.messages import Ack, Again, Compared, Declared, Failed, Message, State, Status, ValueEntry, Values
-from kvstore.terms import Frame
+from kvstore.machines.transfer import Transfer
+from kvstore.network.messages import Ack, Again, Compared, Declared, Failed, Message, Progress, State, Status, ValueEntry, Values
+from kvstore.terms import Frame, Key
+
+QUIET = 20.0
+"""Seconds before the progress of a push or pull is shown: ordinary training steps print nothing."""
 
 
 class Session:
@@ -68,6 +78,16 @@ class Session:
         self.push_seconds = 0.0
         """For how long at least one push was on its way to a server."""
         self._pushing_since: float | None = None
+        self.progressed_at = -math.inf
+        """When a transfer of this worker last made progress."""
+        self.extended_at = -math.inf
+        """When deadlines were last extended, for any progress in the job."""
+        self.covered = 0
+        """The sum of the sizes of all pulls and requests that were answered."""
+        self._has_progress = False
+        self._heartbeat = config.heartbeat
+        self._versions: dict[tuple[Key, int], int] = {}
+        """The version of each chunk that was pulled last."""
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
         """Queue parts of an operation (which may be submitted in several batches) and send what credits allow."""
@@ -97,12 +117,14 @@ class Session:
             raise ProtocolError(f"message from {sender}, which is no server of this job")
         match message:
             case Values(entries=entries) if sender != SCHEDULER:
-                self._receive_values(lane, entries, frames)
+                self._receive_values(lane, entries, frames, now)
             case Ack(sequences=sequences):
                 for sequence in sequences:
-                    self._receive_answer(lane, sequence, (message, ()))
+                    self._receive_answer(lane, sequence, (message, ()), now)
             case Compared() | Declared() | State() | Status():
-                self._receive_answer(lane, message.sequence, (message, frames))
+                self._receive_answer(lane, message.sequence, (message, frames), now)
+            case Progress():
+                lane.notified_at, self._has_progress = now, True
             case Again(sequence=sequence):
                 return lane.repeat_push(sequence)
             case Failed(sequence=int(sequence)):
@@ -116,6 +138,8 @@ class Session:
 
     def tick(self, now: float) -> list[Action]:
         """End the operations whose deadline has passed, and forget what has ended."""
+        if self._has_progress:
+            self._extend_deadlines(now)
         if late := [operation for operation in self._operations if operation.deadline <= now]:
             waiting = {lane: lane.operations() for lane in self._lanes.values()}
             for operation in late:
@@ -126,6 +150,27 @@ class Session:
         for lane in self._lanes.values():
             lane.stretch()
         return self._pump(self._lanes.values(), now)
+
+    def transfer(self) -> Transfer | None:
+        """Return the progress of the oldest operation that has made some."""
+        moving = (operation for operation in self._operations if operation.parts < operation.all_parts)
+        oldest = min(moving, key=lambda operation: operation.started, default=None)
+        if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # it only waits for other workers
+            return None
+        return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, QUIET)
+
+    def _extend_deadlines(self, now: float) -> None:
+        self._has_progress, self.extended_at = False, now
+        notified: dict[Operation, float] = {}
+        for lane in self._lanes.values():
+            for operation in lane.operations():
+                notified[operation] = min(notified.get(operation, now), lane.notified_at)
+        for operation in self._operations:
+            operation.extend(max(self.progressed_at, notified.get(operation, -math.inf)))
+
+    def _progressed(self, operation: Operation, now: float) -> None:
+        self.progressed_at, self._has_progress = now, True
+        operation.extend(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """Reopen a broken connection. Any message in flight, in either direction, may have been lost."""
@@ -154,11 +199,17 @@ class Session:
                 self.fail(operation, error)
             self._forget_ended()
 
-    def _receive_values(self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame]) -> None:
+    def _receive_values(self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame], now: float) -> None:
         if len(entries) != len(frames):
             raise ProtocolError(f"{len(entries)} values but {len(frames)} frames from {lane.address}")
         for value, frame in zip(entries, frames, strict=True):
             for pull in lane.take_pulls(value.asked):
+                chunk, lasts = (value.asked.key, value.asked.chunk), now - pull.operation.started > self._heartbeat
+                if lasts or self._versions.get(chunk) != value.version:
+                    self._progressed(pull.operation, now)
+                pull.operation.extend(now)
+                self._versions[chunk] = value.version
+                self.covered += pull.size
                 self._fill(pull, value, frame)
                 self._part_done(pull.operation)
 
@@ -174,11 +225,15 @@ class Session:
         except KVStoreError as error:
             self.fail(part.operation, error)
 
-    def _receive_answer(self, lane: Lane, sequence: int, answer: Answer) -> None:
+    def _receive_answer(self, lane: Lane, sequence: int, answer: Answer, now: float) -> None:
         if request := lane.requests.pop(sequence, None):
             request.answer = answer
+            self.covered += request.size
+            if request.frames or answer[1]:
+                self._progressed(request.operation, now)
             self._part_done(request.operation)
         for push in lane.acknowledge(sequence):
+            self._progressed(push.operation, now)
             push.operation.release(push)
             if self._timer is not None:
                 with self._timer(SEND, push.entry.key, push.entry.round):

@@ -194,8 +194,8 @@ class DistStore(KVStore):
             destinations = [Destination(key, targets[key.key]) for key in flats]
             avoid_overlap(destinations, list(flats.values()))
             own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
-            handle = self._rounds.pull(destinations, priority, lambda: None, own)
-        self._calls.wait(handle)
+            with self._calls.showing("receiving values", sum(key.nbytes for key in flats)):
+                self._calls.wait(self._rounds.pull(destinations, priority, lambda: None, own))
         return {destination.key.key: destination.finish() for destination in destinations}
 
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:

@@ -17,6 +17,7 @@ from kvstore.machines.machine import SCHEDULER, Action, Connect, server_address
 from kvstore.machines.member import Member, MemberMachine
 from kvstore.machines.thread import MachineThread
 from kvstore.machines.trace import Timer, Trace
+from kvstore.machines.transfer import Transfer
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Start
 from kvstore.network.shared import SharedTransport
@@ -35,6 +36,16 @@ class WorkerMachine(MemberMachine):
         self.snapshot_rounds: tuple[int, ...] = ()
         """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
         self._config = config
+        self.announced: tuple[Transfer, int, int] | None = None
+        """A transfer of many operations that a caller makes: `Session.covered` at its start, and its size."""
+
+    def transfer(self) -> Transfer | None:
+        if self.session is None:
+            return None
+        if (announced := self.announced) is None:
+            return self.session.transfer()
+        transfer, before, size = announced
+        return transfer._replace(share=(self.session.covered - before) / max(size, 1))
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
         if self.session is None:
@@ -70,7 +81,9 @@ class WorkerMachine(MemberMachine):
 
     def tick(self, now: float) -> list[Action]:
         actions = [*self.member.tick(now), *self._follow(now)]
-        return actions + (self.session.tick(now) if self.session else [])
+        if self.session is None:
+            return actions
+        return actions + self.member.tell_progress(self.session.progressed_at, now) + self.session.tick(now)
 
     def _learn_from(self, failure: Failure) -> None:
         """Count a peer as lost when an error says so: the user may ask before the scheduler's roster has arrived."""

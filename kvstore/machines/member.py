@@ -32,6 +32,7 @@ from typing import TypeAlias
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, Adopt, Connect, Machine, Send
+from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import (
     Ack,
     Beat,
@@ -41,6 +42,7 @@ from kvstore.network.messages import (
     Leave,
     Message,
     Probe,
+    Progress,
     Register,
     Roster,
     Start,
@@ -129,6 +131,7 @@ class Member:
         self._silence = 0.0
         self._ticked = 0.0
         self._sent = -math.inf
+        self._told_progress = -math.inf
         self._pause = 1
         self._leave: Leave | None = None
 
@@ -226,6 +229,14 @@ class Member:
         """Tell the scheduler at once that this worker has values and settings, and begins to push."""
         self.trains = True
         return [Send(SCHEDULER, Beat(trains=True, holds_model=self.holds_model))]
+
+    def tell_progress(self, progressed_at: float, now: float) -> list[Action]:
+        """Tell the scheduler that data has moved, if that is news and the last notice is old enough."""
+        every = min(self.config.heartbeat, self.config.timeout / 8)
+        if self.state is not ACTIVE or progressed_at <= self._told_progress or now < self._told_progress + every:
+            return []
+        self._told_progress = now
+        return [Send(SCHEDULER, Progress(every=every))]
 
     def learn_of(self, gone: Gone) -> None:
         """Record that another process is out. The news may come from a server before the scheduler's roster does."""
@@ -337,6 +348,10 @@ class MemberMachine(Machine):
     def finished(self) -> bool:
         """Whether this process has left the job. After a refusal the machine still runs, to tell its user."""
         return self.member.state is LEFT
+
+    def transfer(self) -> Transfer | None:
+        """Return the transfer whose progress the user should see."""
+        return None
 
     def end(self, error: KVStoreError) -> None:
         """Fail all pending calls with `error`."""

@@ -19,6 +19,7 @@ from kvstore.machines.interrupts import report_briefly
 from kvstore.machines.loop import Loop
 from kvstore.machines.machine import SCHEDULER, Action
 from kvstore.machines.member import MemberMachine
+from kvstore.machines.transfer import TransferDisplay
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.security import why_refused
 from kvstore.network.transport import PacedTransport, Transport
@@ -132,7 +133,7 @@ class MachineThread(Generic[M]):
             avoid_preempting()
             transport = self.open()
             if self._config.rate_limit is not None:
-                transport = PacedTransport(transport, self._config.rate_limit * 1e6)
+                transport = PacedTransport(transport, self._config.rate_limit * 1e6, exempt=SCHEDULER)
             self._transport = transport
             self._serve(transport)
         except BaseException as error:  # handed to whoever waits: a thread's exceptions would be lost
@@ -144,13 +145,18 @@ class MachineThread(Generic[M]):
     def _serve(self, transport: Transport) -> None:
         loop = Loop.for_job(self._config, self.machine, transport)
         loop.perform(self.machine.member.join(time.monotonic()))
-        member = self.machine.member
+        member, display = self.machine.member, TransferDisplay(self._config.progress)
+        next_look = 0.0
         while not (self._stop.is_set() or self.machine.finished or (member.error and not member.joined)):
             loop.step(CHECK_EVERY)
             if member.joined or member.error is not None:
                 self._settled.set()
             self._work(loop)
+            if (now := time.monotonic()) >= next_look:
+                next_look = now + CHECK_EVERY
+                display.show(self.machine.transfer(), member.name, now)
         self._work(loop)
+        display.show(None, member.name, time.monotonic())
 
     def _work(self, loop: Loop) -> None:
         while self._tasks:

@@ -117,6 +117,16 @@ class Probe(Tagged, frozen=True, kw_only=True, tag="probe"):
     """Asks nothing; that it can be sent shows that the connection stands (ZeroMQ's own heartbeats see to that)."""
 
 
+class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
+    """Data has moved, so those who wait get their timeouts again. Not answered.
+
+    A worker tells the scheduler, at most once in `every` seconds. The scheduler tells all processes as often, and each
+    server tells the workers whose requests it keeps waiting.
+    """
+
+    every: Seconds
+
+
 class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
     """This process closes in good order; answered by `Ack`."""
 
@@ -504,7 +514,7 @@ class Status(Tagged, frozen=True, kw_only=True, tag="status"):
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree
-    | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared
+    | Progress | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip

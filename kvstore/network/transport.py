@@ -72,11 +72,13 @@ class WrappingTransport:
 class PacedTransport(WrappingTransport):
     """Lets at most `rate` bytes per second out, and as many in; see `kvstore.network.transport.Transport`.
 
-    A message leaves, or is handed over, when its last byte would have passed. Order is kept.
+    A message leaves, or is handed over, when its last byte would have passed. Order is kept. The messages of the peer
+    `exempt` do not queue behind others: on a real link, heartbeats have a connection of their own.
     """
 
-    def __init__(self, inner: Transport, rate: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, inner: Transport, rate: float, clock: Callable[[], float] = time.monotonic, exempt: str = "") -> None:
         super().__init__(inner)
+        self._exempt = exempt
         self._rate, self._clock = rate, clock
         self._out: deque[tuple[float, str, Sequence[Frame]]] = deque()
         self._in: deque[tuple[float, Arrived]] = deque()
@@ -93,6 +95,8 @@ class PacedTransport(WrappingTransport):
 
     def send(self, to: str, frames: Sequence[Frame]) -> bool:
         """Queue a message. Always returns True, since only the sending later shows whether `to` can be reached."""
+        if to == self._exempt:
+            return self._inner.send(to, frames)
         self._out_free = self._passed(self._out_free, frames)
         self._out.append((self._out_free, to, frames))
         return True
@@ -102,11 +106,14 @@ class PacedTransport(WrappingTransport):
         self._let_out()
         now = self._clock()
         soonest = min([now + timeout, *(queue[0][0] for queue in (self._out, self._in) if queue)])
+        passed: list[Arrived] = []
         for sender, frames in self._inner.receive(max(0.0, soonest - now)):
+            if sender == self._exempt:
+                passed.append((sender, frames))
+                continue
             self._in_free = self._passed(self._in_free, frames)
             self._in.append((self._in_free, (sender, frames)))
         self._let_out()
-        passed: list[Arrived] = []
         while self._in and self._in[0][0] <= self._clock():
             passed.append(self._in.popleft()[1])
         return passed

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
+from kvstore.config import environment_of, REQUIRED_FOR_GOSSIP, read_config
 from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
@@ -163,12 +163,13 @@ class _Launch:
 
     def _start(self, process: Process, more: Iterable[str] = (), fds: tuple[int, ...] = ()) -> None:
         pipe = subprocess.PIPE if self.plan.prefixed else None
+        terminal = environment_of(progress="bar") if self.err.colour else {}  # the child sees only a pipe
         if process == SCHEDULER and self.plan.page is not None:
             fds = (*fds, self.plan.page.listener.fileno())
         try:
             child = subprocess.Popen(
                 [*self.plan.argv(process), *more],
-                env=self.plan.environment(process, self.port, os.environ),
+                env=terminal | self.plan.environment(process, self.port, os.environ),
                 stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe,
                 start_new_session=True, pass_fds=fds,
             )  # fmt: skip
@@ -182,7 +183,7 @@ class _Launch:
         for stream, sink in ((child.stdout, self.out), (child.stderr, self.err)):
             if stream is not None:
                 os.set_blocking(stream.fileno(), False)
-                self.streams[stream.fileno()] = Lines(prefix(process, colour=sink.colour)), sink
+                self.streams[stream.fileno()] = Lines(prefix(process, colour=sink.colour), sink.colour), sink
                 self.selector.register(stream, selectors.EVENT_READ, partial(self._copy, stream.fileno()))
 
     # --- watching -------------------------------------------------------------------------------------------------

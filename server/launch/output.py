@@ -16,6 +16,7 @@ LONGEST = 1 << 16
 REDRAW = 1.0  # seconds between two shown states of a line that redraws itself by carriage returns (progress bars)
 
 _PATIENCE = 0.25  # seconds a slow reader gets at a time
+_ERASE, _NO_WRAP, _WRAP = b"\x1b[K", b"\x1b[?7l", b"\x1b[?7h"  # the first erases the rest of the line
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
 
 
@@ -50,9 +51,13 @@ def prefix(process: Process, *, colour: bool) -> bytes:
 
 @dataclass
 class Lines:
-    """Cuts one stream into prefixed lines. Bytes are passed on as they are, text or not."""
+    """Cuts one stream into prefixed lines. Bytes are passed on as they are, text or not.
+
+    With `in_place`, for a terminal, a line that redraws itself is overwritten by whatever is shown next.
+    """
 
     prefix: bytes
+    in_place: bool = False
     _rest: bytes = b""
     _drawn: float = float("-inf")
 
@@ -63,7 +68,10 @@ class Lines:
         while len(self._rest) > LONGEST:
             shown.append(self._rest[:LONGEST])
             self._rest = self._rest[LONGEST:]
-        return self._prefixed(shown + self._redrawn(now))
+        if not self.in_place:
+            return self._prefixed(shown + self._redrawn(now))
+        states = [_NO_WRAP + self.prefix + state + _ERASE + _WRAP + b"\r" for state in self._redrawn(now)]
+        return self._prefixed(shown) + b"".join(states)
 
     def flush(self) -> bytes:
         """Return the last line, which had no newline; it gets one."""
@@ -87,7 +95,7 @@ class Lines:
         return [drawn.rpartition(b"\r")[2]]
 
     def _prefixed(self, lines: list[bytes]) -> bytes:
-        return b"".join(self.prefix + line + b"\n" for line in lines)
+        return b"".join(_ERASE * self.in_place + self.prefix + line + b"\n" for line in lines)
 
 
 class Sink:

@@ -111,6 +111,12 @@ class Collective:
         self._gatherings = {key: gathering for key, gathering in self._gatherings.items() if gathering.calls}
         return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
+    def extend(self, now: float) -> None:
+        """Give those who wait their timeouts again, because a transfer has made progress."""
+        for gathering in self._open():
+            for rank, call in gathering.calls.items():
+                gathering.deadlines[rank] = now + call.timeout
+
     def tick(self, now: float) -> list[Answer]:
         """Settle what is overdue, and forget what nobody can ask about again."""
         answers: list[Answer] = []

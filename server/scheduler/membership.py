@@ -82,6 +82,8 @@ class Membership:
         self._finish_at = math.inf
         self._cut_off_at = -math.inf
         """When this scheduler last found that it hears nobody."""
+        self._progress: messages.Progress | None = None  # a notice that is not passed on yet
+        self._progress_told_at = -math.inf
         self._told = ""
         self._told_at = -math.inf
 
@@ -94,6 +96,10 @@ class Membership:
                 if self.policy.resumes and not self.started:
                     self._ended.append((sender, message))
                 return self.exited(sender, message, now)
+            case messages.Progress():
+                if sender in self.processes and self.processes[sender].state is State.ACTIVE:
+                    self._progress = message
+                return []
             case Register():
                 return self._register(sender, message, now)
             case Beat() | Leave() | Barrier() | Agree():
@@ -121,9 +127,17 @@ class Membership:
         actions = self.remove(dead, State.LOST, now)
         silent = [process for process in self.live if process.needs_probe(now, self.config.heartbeat)]
         actions += [Send(process.node, messages.Probe()) for process in silent]
-        actions += self.answers(self._collective.tick(now))
+        actions += self._tell_progress(now) + self.answers(self._collective.tick(now))
         self.finished |= now >= self._finish_at
         return actions + self._tell_waiting(now)
+
+    def _tell_progress(self, now: float) -> list[Action]:
+        notice = self._progress
+        if notice is None or now < self._progress_told_at + notice.every:
+            return []
+        self._progress, self._progress_told_at = None, now
+        self._collective.extend(now)
+        return [Send(process.node, notice) for process in self.live if process.state is State.ACTIVE]
 
     def _patience(self, now: float) -> float:
         """Return the seconds of silence after which an active process that cannot be reached is lost.

@@ -82,6 +82,8 @@ class ServerMachine(MemberMachine):
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         if isinstance(message, messages.AskStatus):
             return [Send(sender, self._status(message))]
+        if sender == SCHEDULER and isinstance(message, messages.Progress):
+            return self.shard.progressed(message, now)
         if sender == SCHEDULER:
             return [*self.member.receive(message, now), *self._follow(now)]
         if not self.member.joined:

@@ -98,8 +98,8 @@ class Shard:
             case messages.Pull(sequence=sequence, entries=entries):
                 for entry in entries:
                     pull = partial(self._pull, sender, message, entry)
-                    deadline = now + message.timeout
-                    self._waiting.serve((entry.key, entry.chunk), Waiter(sender, sequence, deadline, pull, entry))
+                    waiter = Waiter(sender, sequence, now + message.timeout, pull, entry, timeout=message.timeout)
+                    self._waiting.serve((entry.key, entry.chunk), waiter)
             case messages.Assign():
                 self._check_assignment(message, frames)
                 self._serve(sender, message, now, partial(self._assign, sender, message, frames))
@@ -137,7 +137,12 @@ class Shard:
     def _serve(
         self, sender: str, message: PatientRequest | messages.ReadState, now: float, attempt: Callable[[], Lack | None]
     ) -> None:
-        self._waiting.serve(JOB, Waiter(sender, message.sequence, now + message.timeout, attempt))
+        timeout = message.timeout
+        self._waiting.serve(JOB, Waiter(sender, message.sequence, now + timeout, attempt, timeout=timeout))
+
+    def progressed(self, notice: messages.Progress, now: float) -> list[Action]:
+        """Let requests wait on, since a transfer in the job has made progress, and tell their senders."""
+        return [Send(sender, notice) for sender in self._waiting.extend(now)]
 
     def tick(self, now: float) -> list[Action]:
         self._waiting.expire(now)

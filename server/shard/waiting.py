@@ -26,6 +26,8 @@ class Waiter:
     attempt: Callable[[], Lack | None]
     entry: ChunkEntry | None = None
     lack: Lack | None = None
+    timeout: float = 0.0
+    """Seconds that it may wait after the latest progress of a transfer."""
 
 
 class Waiting:
@@ -58,6 +60,13 @@ class Waiting:
         """Let all requests try again, because the job has changed."""
         for subject in list(self._by_subject):
             self.retry(subject)
+
+    def extend(self, now: float) -> list[str]:
+        """Give all requests their timeouts again; return their senders."""
+        waiters = [waiter for waiters in self._by_subject.values() for waiter in waiters.values()]
+        for waiter in waiters:
+            waiter.deadline = max(waiter.deadline, now + waiter.timeout)
+        return sorted({waiter.sender for waiter in waiters})
 
     def expire(self, now: float) -> None:
         for subject, waiters in list(self._by_subject.items()):

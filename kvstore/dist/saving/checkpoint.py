@@ -96,7 +96,7 @@ class DistState:
                 spec = self._settings.optimizer()
                 if spec is None:
                     raise ConfigError("save_optimizer_states: no optimizer is set; call set_optimizer first")
-                checkpoint, _ = read_states(self._calls, self._keys.values(), values=False, all_here=self._all_here)
+                checkpoint, _ = self._read_states(values=False)
                 save_state(name, checkpoint, spec, dump_optimizer)
 
         self._together("save", write, f"{name} was not saved", or_alone=True)
@@ -125,9 +125,10 @@ class DistState:
             for checkpoint, optimizer in shared:
                 if optimizer is not None:
                     self._settings.restore_optimizer(optimizer)
-                for key in self._keys.values():
-                    arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
-                    write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
+                with self._calls.showing("loading keys", self._size()):
+                    for key in self._keys.values():
+                        arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
+                        write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
 
         self._together("load", read, f"{name} was not loaded, nothing was changed")
         self._together("loaded", write, f"{name}: the servers may hold parts of it now, load or broadcast again")
@@ -139,9 +140,16 @@ class DistState:
 
     # --- the shared file ------------------------------------------------------------------------------------------
 
+    def _size(self) -> int:
+        return sum(key.nbytes for key in self._keys.values())
+
+    def _read_states(self, values: bool) -> tuple[Checkpoint, dict[Key, set[int]]]:
+        with self._calls.showing("saving keys", self._size()):
+            return read_states(self._calls, self._keys.values(), values, self._all_here)
+
     def _everything(self) -> Checkpoint:
         """Return all that the servers hold."""
-        checkpoint, rounds = read_states(self._calls, self._keys.values(), values=True, all_here=self._all_here)
+        checkpoint, rounds = self._read_states(values=True)
         checkpoint.save, checkpoint.rounds = new_save(), self._rounds()
         if not self._all_here:
             for arrays in checkpoint.arrays.values():  # sums of increments are useless without the lost rank's state

@@ -60,7 +60,7 @@ def _read_key(calls: Calls, key: DistKey, values: bool, patience: float) -> list
             sequence=0, rank=key.rank, key=key.key, chunk=chunk, values=values,
             round=key.round if patience else 0, timeout=patience,
         )  # fmt: skip
-        return Request(server_address(key.server(chunk)), message)
+        return Request(server_address(key.server(chunk)), message, size=key.chunk_bytes(chunk))
 
     return calls.run_in_waves(f"reading the state of key {key.key!r}", map(request, key.chunks))
 
@@ -79,6 +79,6 @@ def write_key(calls: Calls, key: DistKey, arrays: Arrays, step: int | None, earl
             dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=earlier,
         )  # fmt: skip
         frames = [as_bytes_view(flat[key.part(chunk)].copy()) for flat in flats.values()]
-        return Request(server_address(key.server(chunk)), message, frames)
+        return Request(server_address(key.server(chunk)), message, frames, size=key.chunk_bytes(chunk))
 
     calls.run_in_waves(f"writing the state of key {key.key!r}", map(request, key.chunks))

@@ -99,7 +99,11 @@ class Resumption:
         )  # fmt: skip
         extents = {key: (made.template.shape, made.dtype) for key, made in self._made.items()}
         check_states(self._name, part, extents, self._optimizer)
-        for name in part.arrays:
+        with self._calls.showing("restoring keys", sum(key.nbytes for key in self._made.values())):
+            self._write_saved(list(part.arrays))
+
+    def _write_saved(self, names: Sequence[Key]) -> None:
+        for name in names:
             key, arrays = self._made.pop(name), self._saved.arrays.pop(name)
             state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
             # The servers have the value. It travels again only with arrays that are set together with it.

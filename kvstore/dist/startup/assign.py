@@ -28,7 +28,7 @@ from kvstore.dist.settings import to_all_servers
 from kvstore.errors import KeyNotInitializedError, OperationTimeoutError, PeerLostError
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import AskStatus, Assign, AssignEntry, Declare
-from kvstore.network.wire import batched
+from kvstore.network.wire import batched, frame_bytes
 from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
 from kvstore.values.chunks import Placement
@@ -97,17 +97,20 @@ class Assigner:
         ]
         self.place(keys)
         what = f"value of {listed(keys)}"
-        try:
-            self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
-        except KeyNotInitializedError:  # a supplier has failed
-            self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
+        size = sum(key.nbytes for key, flat in flats if flat is not None)
+        size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
+        with self._calls.showing("sending values", size):
+            try:
+                self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
+            except KeyNotInitializedError:  # a supplier has failed
+                self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
         self._tell_servers(what, keys, defines=True)
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
         """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
-        answers = self._wait_for_values(keys, enters)
+        answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -118,20 +121,6 @@ class Assigner:
                 key.epoch = max(key.epoch, entry.definition.epoch)
                 if entry.earlier is not None:
                     key.encoder.earlier = entry.earlier
-
-    def _wait_for_values(self, keys: Sequence[DistKey], enters: bool) -> list[Answer]:
-        """Declare keys, and again after a timeout during which chunks came: a large model takes long on a slow link."""
-        what, arrived = f"rank 0's value of {listed(keys)}", 0
-        while True:
-            try:
-                return self._tell_servers(what, keys, enters=enters)
-            except OperationTimeoutError as error:
-                if error.key is None:  # a server did not answer at all
-                    raise
-                statuses = self._calls.run(what, to_all_servers(keys[0].num_servers, AskStatus(sequence=0)))
-                before, arrived = arrived, sum(status.totals["arriving_chunks"] for status, _ in statuses)
-                if arrived == before:
-                    raise
 
     def _tell_servers(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
         """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
@@ -167,7 +156,8 @@ def assignments(
                 yield server_address(key.server(chunk)), AssignEntry(**fields, chunk=chunk, digest=digest), frame
 
     for server, entries, frames in batched(chunks(), message_bytes):
-        yield Request(server, Assign(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE), frames)
+        message = Assign(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE)
+        yield Request(server, message, frames, size=sum(map(frame_bytes, frames)))
 
 
 def declarations(keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False) -> list[Request]:

@@ -1,0 +1,74 @@
+"""Shows the progress of a long transfer: a bar on a terminal, and a few log lines elsewhere."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import sys
+from typing import NamedTuple
+
+log = logging.getLogger("kvstore")
+
+BAR_AFTER = 1.0
+REDRAW = 0.25
+LOG_AFTER = 5.0
+"""Seconds until the first log line of a transfer. The pauses double from there."""
+
+
+class Transfer(NamedTuple):
+    """What is being transferred, since when, and the `share` that is done. Nothing is shown for `quiet` seconds."""
+
+    what: str
+    started: float
+    share: float
+    quiet: float = 0.0
+
+
+class TransferDisplay:
+    """Shows one transfer at a time. `mode` is `Config.progress`."""
+
+    def __init__(self, mode: str) -> None:
+        self._mode = mode
+        if mode == "auto":
+            self._mode = "bar" if sys.stderr is not None and sys.stderr.isatty() else "log"
+        self._shown: Transfer | None = None
+        self._next = 0.0
+
+    def show(self, transfer: Transfer | None, who: str, now: float) -> None:
+        """Bring the display up to date; None says that no transfer is in progress."""
+        shown, bar = self._shown, self._mode == "bar"
+        if shown is not None and (transfer is None or transfer.started != shown.started):
+            self._shown, self._next = None, 0.0
+            text = f"{who}: {shown.what} ended after {now - shown.started:.0f} s"
+            if bar:
+                _write(f"\r{text}\x1b[K\n")
+            else:
+                log.warning("%s", text)
+        if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
+            return
+        seconds = now - transfer.started
+        if seconds < max(transfer.quiet, BAR_AFTER if bar else LOG_AFTER):
+            return
+        self._shown, self._next = transfer, now + (REDRAW if bar else seconds)
+        share = min(transfer.share, 1.0)
+        state = f"{share:.0%}, {seconds * (1 - share) / share:.0f} s left"
+        if bar:
+            _write(f"\r{who}: {transfer.what} {_bar(share)} {state}\x1b[K")
+        else:
+            log.warning("%s: %s: %s", who, transfer.what, state)
+
+
+def _bar(share: float) -> str:
+    from rich.console import Console  # most jobs never show a bar, and start faster without rich
+    from rich.progress_bar import ProgressBar
+
+    console = Console(stderr=True, force_terminal=True)
+    with console.capture() as captured:
+        console.print(ProgressBar(1.0, share, width=20), end="")
+    return captured.get()
+
+
+def _write(text: str) -> None:
+    with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the job
+        sys.stderr.write(text)
+        sys.stderr.flush()
