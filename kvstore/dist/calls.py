@@ -153,7 +153,9 @@ class Calls:
         """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
-        operation = Operation(what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks)
+        operation = Operation(
+            what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks
+        )
         text = f"{what} was interrupted; what it pushed is delivered"
         operation.handle.interrupted = lambda: self._give_up(operation, KVStoreError(text))
         return operation
@@ -233,8 +235,7 @@ class Calls:
 
     def _extended_until(self) -> float:
         """Return when the timeout ends that began with the latest progress in the job."""
-        session = self._thread.machine.session
-        return 0.0 if session is None else session.extended_at + self._config.timeout
+        return self._thread.extended_at + self._config.timeout
 
     @contextlib.contextmanager
     def showing(self, what: str, size: int) -> Iterator[None]:

@@ -56,7 +56,19 @@ from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, server_address
 from kvstore.machines.trace import DECODE, SEND, Timer
 from kvstore.machines.transfer import Transfer
-from kvstore.network.messages import Ack, Again, Compared, Declared, Failed, Message, Progress, State, Status, ValueEntry, Values
+from kvstore.network.messages import (
+    Ack,
+    Again,
+    Compared,
+    Declared,
+    Failed,
+    Message,
+    Progress,
+    State,
+    Status,
+    ValueEntry,
+    Values,
+)
 from kvstore.terms import Frame, Key
 
 QUIET = 20.0

@@ -5,6 +5,7 @@ The machine is made of the worker's membership in the job and its session with t
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections.abc import Iterable, Sequence
@@ -127,6 +128,11 @@ class WorkerThread(MachineThread[WorkerMachine]):
         )  # fmt: skip
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(config, WorkerMachine(config, member, self.trace.step if self.trace else None))
+
+    @property
+    def extended_at(self) -> float:
+        """When progress in the job last extended deadlines."""
+        return -math.inf if self.machine.session is None else self.machine.session.extended_at
 
     def close(self, leave: bool = True) -> None:
         """Leave the job, end the thread, and write the trace."""

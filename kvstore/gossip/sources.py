@@ -1,21 +1,26 @@
 """How a worker gets its first model, and hands its model to others.
 
 The coordinator names the worker to fetch it from, the source. At the start of a job, rank 0's values are passed on in
-this way. A joiner, a worker that arrives after rounds have begun, gets its source's current model.
+this way. A joiner, a worker that arrives after rounds have begun, gets its source's current model. At the start, keys
+that a worker already has are recognised by their digests and not sent.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from kvstore.config import Config
 from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError
-from kvstore.gossip.model import Call, LocalModel, is_finite, model_from
+from kvstore.gossip.model import Call, LocalModel, is_finite
 from kvstore.gossip.peers import Peers, Repeats
+from kvstore.gossip.pieces import Incoming, Outgoing
 from kvstore.machines.machine import SCHEDULER, Action, Send
+from kvstore.machines.transfer import Transfer
 from kvstore.network.gossip_messages import AskSource, Fetch, Model, ModelEntry
 from kvstore.network.messages import Start
 from kvstore.terms import Frame, Key
+from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import NDArray
 
 
@@ -32,6 +37,12 @@ class Sources:
         """A joiner's whole first model, from which all its calls of `init` are served."""
         self._damaged: set[int] = set()
         """The ranks whose models this joiner refused, because they held NaN or infinity."""
+        self._incoming = Incoming()
+        self._outgoing: dict[int, Outgoing] = {}  # by the rank that fetches it
+        self._digests: list[str] = []
+        self._began = self._asked_at = 0.0
+        self.progressed_at = -math.inf
+        """When the last piece arrived."""
 
     def assign(self, task: Start, now: float) -> list[Action]:
         """Fetch from the source that the coordinator named. If its model was refused before, `init` fails."""
@@ -48,7 +59,15 @@ class Sources:
         return self._begin(now)
 
     def give_up(self) -> None:
-        self._init = None
+        self._init, self._incoming = None, Incoming()
+
+    def transfer(self) -> Transfer | None:
+        """Return how far the first model has come."""
+        incoming = self._incoming
+        if self._init is None or not incoming.size:
+            return None
+        what = f"receiving values ({incoming.size / 1e6:,.0f} MB)"
+        return Transfer(what, self._began, incoming.received / incoming.size)
 
     @property
     def waits(self) -> str:
@@ -69,14 +88,24 @@ class Sources:
         available = model.values.keys() >= set(fetch.keys) if fetch.keys else model.schema is not None
         if not available:
             return None
-        values = {key: model.values[key] for key in fetch.keys or model.values}
-        return model.answer(values, sequence=fetch.sequence, round=model.round)
+        outgoing = self._outgoing.get(fetch.rank)
+        if outgoing is None or outgoing.header.sequence != fetch.sequence:
+            outgoing = Outgoing(model, fetch)
+            if outgoing.size > self._config.message_bytes:
+                self._outgoing[fetch.rank] = outgoing
+        return outgoing.piece(fetch.offset, self._config.message_bytes)
 
-    def receive_model(self, message: Model, frames: Sequence[Frame]) -> list[Action]:
-        """Take the source's values. If they do not match the user's arrays, the user's call fails."""
-        if self._init is None or message.sequence != self._sequence:
+    def receive_model(self, message: Model, frames: Sequence[Frame], now: float = 0.0) -> list[Action]:
+        """Take a piece of the source's values. If they do not match the user's arrays, the user's call fails."""
+        if self._init is None or message.sequence != self._sequence or not self._incoming.add(message, frames):
             return []
-        entries, values = {entry.key: entry for entry in message.entries}, model_from(message.entries, frames)
+        if self._incoming.received < self._incoming.size:
+            self.progressed_at = now
+            self._repeats = Repeats(now, max(self._config.retry, 2 * (now - self._asked_at)))
+            self._asked_at = now
+            return self._ask()
+        incoming, self._incoming = self._incoming, Incoming()
+        entries, values = {entry.key: entry for entry in message.entries}, incoming.values(message, self._init.values)
         if self._joins and not is_finite(values):
             self._damaged.add(message.rank)
             return self.lost([message.rank])
@@ -90,6 +119,11 @@ class Sources:
         """Ask again, since the question or its answer may be lost."""
         if self._model.schema is not None:
             self._joined_with = None  # no more calls of init
+        for rank, outgoing in list(self._outgoing.items()):
+            if outgoing.idle_since is None:
+                outgoing.idle_since = now
+            elif now > outgoing.idle_since + self._config.timeout:
+                del self._outgoing[rank]
         return self._ask() if self._init and self._task.source and self._repeats.due(now) else []
 
     @property
@@ -106,6 +140,8 @@ class Sources:
             self._take(self._init.entries, self._init.values)
         else:
             self._sequence += 1
+            self._incoming, self._began, self._asked_at = Incoming(), now, now
+            self._digests = [] if self._joins else [digest_of(self._init.values[key]) for key in self._init.entries]
             self._repeats = Repeats(now, self._config.retry)
             return self._ask()
         return []
@@ -113,7 +149,11 @@ class Sources:
     def _ask(self) -> list[Action]:
         assert self._init and self._task.source
         keys = [] if self._joins else list(self._init.entries)
-        return self._peers.send(self._task.source, Fetch(sequence=self._sequence, rank=self._model.rank, keys=keys))
+        fetch = Fetch(
+            sequence=self._sequence, rank=self._model.rank, keys=keys, offset=self._incoming.received,
+            digests=self._digests,
+        )  # fmt: skip
+        return self._peers.send(self._task.source, fetch)
 
     def _take(self, entries: dict[Key, ModelEntry], values: dict[Key, NDArray]) -> None:
         """End the user's `init` with the values of its keys, or with an error if they do not match its arrays."""

@@ -53,6 +53,7 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
 from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.machines.member import Member, MemberMachine, MemberState
+from kvstore.machines.transfer import Transfer
 from kvstore.network.gossip_messages import (
     Agreed,
     Exchange,
@@ -65,7 +66,7 @@ from kvstore.network.gossip_messages import (
     Ready,
     Round,
 )
-from kvstore.network.messages import Ack, Barrier, Failed, Message, Roster, Start
+from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
 from kvstore.terms import Frame, Role
 
 
@@ -136,6 +137,14 @@ class GossipWorker(MemberMachine):
         self._barrier_again = now + self.config.retry
         return [Send(SCHEDULER, self._barrier)]
 
+    def transfer(self) -> Transfer | None:
+        return self.sources.transfer()
+
+    def _extend(self, progressed_at: float) -> None:
+        """Let the timeout of the user's call run from the time when a first model last made progress."""
+        if self._user is not None:
+            self._user.deadline = max(self._user.deadline, progressed_at + self.config.timeout)
+
     def end(self, error: KVStoreError) -> None:
         user, self._user, self._barrier = self._user, None, None
         for part in (self.sources, self.rounds, self.final):
@@ -162,7 +171,7 @@ class GossipWorker(MemberMachine):
                 self._waiting[message.rank, message.sequence, message.attempt > 0] = (sender, message)
                 return []
             case Model(attempt=0):  # a first model; attempts at the final model count from 1
-                return self.sources.receive_model(message, frames)
+                return self.sources.receive_model(message, frames, now)
             case Model():
                 return self.final.receive_model(message, frames, now)
             case Load():
@@ -194,6 +203,8 @@ class GossipWorker(MemberMachine):
         if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
             actions += self._tell_ready(now)
         actions += self.sources.tick(now) + self.rounds.tick(now) + self.final.tick(now)
+        actions += self.member.tell_progress(self.sources.progressed_at, now)
+        self._extend(self.sources.progressed_at)
         user = self._user
         if user is None:
             return actions
@@ -219,6 +230,9 @@ class GossipWorker(MemberMachine):
                     self.rounds.undo(values)
                     self.model.values = values
                 return self.final.receive_gather(message, now)
+            case Progress():
+                self._extend(now)
+                return []
             case Agreed():
                 return self.final.receive_agreed(message)
             case Ack(sequences=sequences):

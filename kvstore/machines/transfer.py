@@ -38,7 +38,7 @@ class TransferDisplay:
         """Bring the display up to date; None says that no transfer is in progress."""
         shown, bar = self._shown, self._mode == "bar"
         if shown is not None and (transfer is None or transfer.started != shown.started):
-            self._shown, self._next = None, 0.0
+            self._shown, self._next = None, now + shown.quiet  # a step may consist of many late calls
             text = f"{who}: {shown.what} ended after {now - shown.started:.0f} s"
             if bar:
                 _write(f"\r{text}\x1b[K\n")

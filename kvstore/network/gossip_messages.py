@@ -161,6 +161,7 @@ class Fetch(Tagged, frozen=True, kw_only=True, tag="fetch"):
     has them.
 
     `attempt`: asks for the final model instead, or with `sums` for the sum of a child, in the tree of that Gather.
+    A first model comes in pieces: this asks for the one at byte `offset`. `digests`: of the sender's own `keys`.
     """
 
     sequence: Count = 0
@@ -168,6 +169,8 @@ class Fetch(Tagged, frozen=True, kw_only=True, tag="fetch"):
     keys: list[Key] = []
     attempt: Count = 0
     sums: bool = False
+    offset: Count = 0
+    digests: list[str] = []
 
 
 class ModelEntry(Entry, frozen=True):
@@ -182,6 +185,7 @@ class Model(Tagged, frozen=True, kw_only=True, tag="model"):
     """Whole values. `round`: after which round; `sequence`, `attempt`: of the Fetch that it answers.
 
     If `models` is set, the values are float64 sums over that many models, and only of the keys that are exchanged.
+    Of a first model the frames hold the piece at `offset`, and leave out the keys whose digests are the `same`.
     """
 
     sequence: Count = 0
@@ -190,6 +194,8 @@ class Model(Tagged, frozen=True, kw_only=True, tag="model"):
     round: Count
     entries: list[ModelEntry]
     models: Count | None = None
+    offset: Count = 0
+    same: list[Key] = []
 
 
 class Exchange(Tagged, frozen=True, kw_only=True, tag="exchange"):

@@ -76,7 +76,9 @@ class PacedTransport(WrappingTransport):
     `exempt` do not queue behind others: on a real link, heartbeats have a connection of their own.
     """
 
-    def __init__(self, inner: Transport, rate: float, clock: Callable[[], float] = time.monotonic, exempt: str = "") -> None:
+    def __init__(
+        self, inner: Transport, rate: float, clock: Callable[[], float] = time.monotonic, exempt: str = ""
+    ) -> None:
         super().__init__(inner)
         self._exempt = exempt
         self._rate, self._clock = rate, clock

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from kvstore.config import environment_of, REQUIRED_FOR_GOSSIP, read_config
+from kvstore.config import REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink

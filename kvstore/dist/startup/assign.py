@@ -25,9 +25,9 @@ from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey, listed
 from kvstore.dist.operation import UNTIL_DEADLINE, Answer, Request
 from kvstore.dist.settings import to_all_servers
-from kvstore.errors import KeyNotInitializedError, OperationTimeoutError, PeerLostError
+from kvstore.errors import KeyNotInitializedError, PeerLostError
 from kvstore.machines.machine import server_address
-from kvstore.network.messages import AskStatus, Assign, AssignEntry, Declare
+from kvstore.network.messages import Assign, AssignEntry, Declare
 from kvstore.network.wire import batched, frame_bytes
 from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view

@@ -19,6 +19,8 @@ from kvstore.network.messages import Beat, PushEntry
 class Recorder:
     """Stands for the worker thread: keeps what it is given."""
 
+    extended_at = 0.0
+
     def __init__(self) -> None:
         self.taken: list[tuple[Operation, list[Part]]] = []
 

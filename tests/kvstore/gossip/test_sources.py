@@ -19,6 +19,7 @@ from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.network.gossip_messages import AskSource, Fetch, Model, ModelEntry, Peer
 from kvstore.network.messages import Message, Start
 from kvstore.terms import Frame, Key
+from kvstore.values.digests import digest_of
 
 CONFIG = Config(num_workers=3, retry=2.0)
 
@@ -68,7 +69,7 @@ def test_values_of_rank_0_are_handed_on_once_they_are_there() -> None:
     first, middle, last = Worker(0, None), Worker(1, 0), Worker(3, 1)
     waiting, asked = last.init(w=[9, 9])
     (fetch,) = messages(asked)
-    assert fetch.message == Fetch(sequence=1, rank=3, keys=["w"])
+    assert fetch.message == Fetch(sequence=1, rank=3, keys=["w"], digests=[digest_of(np.float32([9, 9]))])
     assert middle.asked(fetch.message) is None
     handed, asked = middle.init(w=[5, 5])
     (question,) = messages(asked)
@@ -98,7 +99,7 @@ def test_another_source_takes_the_place_of_a_lost_one() -> None:
     assert worker.sources.lost([0]) == []
     assert worker.sources.lost([1]) == [Send(SCHEDULER, AskSource(rank=2, lost=1))]
     (fetch,) = messages(worker.sources.assign(worker.task(0), 1.0))
-    assert fetch.message == Fetch(sequence=2, rank=2, keys=["w"])
+    assert fetch.message == Fetch(sequence=2, rank=2, keys=["w"], digests=[digest_of(np.float32([7]))])
     old = Model(sequence=1, rank=1, round=0, entries=[ModelEntry("w", (1,), "float32")])
     worker.sources.receive_model(old, [np.ones(1, np.float32).tobytes()])
     assert not handle.done(), "an answer to the question before"
@@ -157,3 +158,27 @@ def test_a_joiner_takes_no_damaged_model() -> None:
     handle, _ = joiner.init(w=[0, 0])
     answer(0, 3, 7.0)
     assert handle.wait(0)["w"].tolist() == [1, 7], "it may have recovered"
+
+
+def fetched(source, worker, asked):
+    """Deliver every answer twice, and let the source train in between; return the bytes of each piece."""
+    sizes = []
+    while asked:
+        answer = source.asked(messages(asked)[0].message)
+        source.model.values = {key: value + 1 for key, value in source.model.values.items()}
+        sizes.append(sum(map(len, answer[1])))
+        asked = worker.sources.receive_model(*answer)
+        assert worker.sources.receive_model(*answer) == []
+    return sizes
+
+
+def test_a_large_model_comes_in_pieces_of_one_round_without_the_keys_that_are_shared():
+    source, worker = Worker(0, None), Worker(1, 0)
+    values = {"a": np.arange(700_000), "shared": np.arange(500_000), "b": -np.arange(600_000)}
+    source.init(**values)
+    handle, asked = worker.init(a=np.ones(700_000), shared=values["shared"], b=np.ones(600_000))
+    assert fetched(source, worker, asked) == [CONFIG.message_bytes, 4 * 1_300_000 - CONFIG.message_bytes]
+    assert all(np.array_equal(handle.wait(0)[key], values[key]) for key in values)
+    for now in (1.0, 2.0 + CONFIG.timeout):
+        source.sources.tick(now)
+    assert not source.sources._outgoing

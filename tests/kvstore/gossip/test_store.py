@@ -37,11 +37,12 @@ T = TypeVar("T")
 class Job:
     """A coordinator in a thread, and a store for each rank."""
 
-    def __init__(self, workers: int, settings: dict[str, Any], others: dict[str, Any]) -> None:
+    def __init__(self, workers: int, settings: dict[str, Any], others: dict[str, Any], **config: Any) -> None:
         """`others`: settings of all ranks but the first."""
         self.stores: list[GossipStore] = []
         self._stop = threading.Event()
         common = {"root_uri": "127.0.0.1", "num_workers": workers, "job": secrets.token_hex(4), "timeout": 30.0}
+        common |= config
         scheduler = read_config({}, ("root_uri",), role=Role.SCHEDULER, root_port=0, num_servers=1, **common)
         self._transport = ZmqTransport(scheduler)
         self._port = int(split_tcp(self._transport.bind(bind_endpoints(scheduler)[0]))[1])
@@ -250,3 +251,16 @@ def test_barrier_and_who_is_there(make_job: Callable[..., Job]) -> None:
     } == {(3, "dist_gossip", 0, False)}
     job.stores.pop().close()
     job.parallel(GossipStore.barrier)
+
+
+def test_a_first_model_may_take_longer_than_the_timeout():
+    """Rank 0 waits for its first round meanwhile. 900 kB at 0.3 MB/s take two timeouts."""
+    job = Job(2, {"c": 100}, {}, timeout=1.5, rate_limit=0.3, message_bytes=16_384)
+
+    def train(store):
+        return store.pushpull("w", store.init("w", np.full(225_000, 1 + store.rank, np.float32)))
+
+    try:
+        assert all((model == 1).all() for model in job.parallel(train))
+    finally:
+        job.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 import numpy as np
@@ -152,3 +153,23 @@ def test_more_keys_than_one_message_compares(make_job, uploaded):
 
     assert make_job(2, 1).parallel(start) == [list(range(1, 1101))] * 2
     assert +uploaded == {0: 4}
+
+
+def test_calls_outlast_the_timeout_while_data_moves_and_show_it(make_job, monkeypatch, capfd, tmp_path):
+    """Each transfer of 600 kB at 0.4 MB/s takes longer than the timeout and the caller's own limit."""
+    monkeypatch.setattr("kvstore.dist.calls.GRACE", 0.2)
+    monkeypatch.setattr("kvstore.machines.transfer.BAR_AFTER", 0.2)
+    small = {"chunk_elements": 1024, "message_bytes": 8192, "queue_bytes": 65_536}
+    job = make_job(2, 2, timeout=1.0, rate_limit=0.4, progress="bar", **small)
+
+    def work(store):
+        value = store.broadcast("w", np.full(150_000, 1 + store.rank, np.float32))
+        store.save(tmp_path / "saved")
+        store.push("w", value)
+        store.load(tmp_path / "saved")
+        return value
+
+    assert all((value == 1).all() for value in job.parallel(work))
+    shown = capfd.readouterr().err
+    for what in ("0: sending values", "1: receiving values", "0: saving keys", "0: loading keys"):
+        assert re.search(rf"\rworker {what} \(1 MB\) [^\r]* \d+%, \d+ s left", shown), what
