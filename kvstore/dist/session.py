@@ -56,10 +56,10 @@ from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, server_address
 from kvstore.machines.trace import DECODE, SEND, Timer
 from kvstore.machines.transfer import Transfer
+from kvstore.network.broadcast_messages import Compared
 from kvstore.network.messages import (
     Ack,
     Again,
-    Compared,
     Declared,
     Failed,
     Message,

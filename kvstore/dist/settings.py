@@ -11,11 +11,11 @@ from kvstore.dist.calls import Calls
 from kvstore.dist.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import ConfigError
 from kvstore.machines.machine import SCHEDULER, server_address
+from kvstore.network.broadcast_messages import HeldEntry
 from kvstore.network.messages import (
     Agree,
     AskStatus,
     Barrier,
-    HeldEntry,
     Message,
     SetCompression,
     SetLearningRate,

@@ -1,4 +1,4 @@
-"""Every message of the protocol: frozen tagged types, of which `Message` is the union. See `gossip_messages` too.
+"""Every message of the protocol: frozen tagged types, of which `Message` is the union. See `*_messages` too.
 
 A change that an older process would misread raises `PROTOCOL_VERSION`: processes of different versions refuse each
 other by name. Entries that occur many times in a message are arrays on the wire. Payloads (raw tensors, codec bytes)
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from kvstore.network.broadcast_messages import Compared, HeldEntry, Supply
 from kvstore.network.gossip_messages import GossipMessage, GossipStatus, Peer
 from kvstore.network.report import Report
 from kvstore.terms import (
@@ -178,14 +179,6 @@ class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
     turn: Count
 
 
-class HeldEntry(Entry, frozen=True):
-    """The digest of a worker's own value of a key. `needed`: servers must get the value. `first`: as in `KeyEntry`."""
-
-    digest: str
-    needed: bool
-    first: Rank
-
-
 class Agree(PatientRequest, frozen=True, kw_only=True, tag="agree"):
     """The `turn`-th value of this worker for `topic`; answered by Ack if all ranks gave the same, else by Failed.
 
@@ -197,21 +190,6 @@ class Agree(PatientRequest, frozen=True, kw_only=True, tag="agree"):
     value: str
     held: list[HeldEntry] = []
     beside: list[Rank] = []
-
-
-class ComparedEntry(Entry, frozen=True):
-    """`shared`: the key need not be sent. `suppliers`: pairs of a server and the rank that sends it `Supply`."""
-
-    first: Rank
-    shared: bool = False
-    suppliers: list[tuple[Rank, Rank]] = []
-
-
-class Compared(Tagged, frozen=True, kw_only=True, tag="compared"):
-    """The answer to `Agree`, with an entry for each of its `held`."""
-
-    sequence: Count
-    entries: list[ComparedEntry]
 
 
 # --- data: worker <-> server --------------------------------------------------------------------------------------
@@ -288,13 +266,6 @@ class AssignEntry(KeyEntry, frozen=True):
     digest: str = ""
 
 
-class SupplyEntry(Entry, frozen=True):
-    """Names the chunk that a frame of `Supply` is for."""
-
-    key: Key
-    chunk: Count
-
-
 class DeclaredEntry(Entry, frozen=True):
     """Rank 0's view of a key, with the latest `round` that this server has seen of it, and `WriteState.earlier`."""
 
@@ -328,12 +299,6 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
     """Values to set, one raw frame per entry; answered by Ack when applied."""
 
     entries: list[AssignEntry]
-
-
-class Supply(WorkerRequest, frozen=True, kw_only=True, tag="supply"):
-    """Raw chunks that rank 0 is about to assign by their digests; answered by Ack. It changes no value."""
-
-    entries: list[SupplyEntry]
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):

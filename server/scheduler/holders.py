@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvstore.network.messages import Agree, ComparedEntry
+from kvstore.network.broadcast_messages import ComparedEntry
+from kvstore.network.messages import Agree
 
 
 def compare(calls: Mapping[int, Agree]) -> list[ComparedEntry] | None:

@@ -30,6 +30,7 @@ from kvstore.errors import (
 from kvstore.machines.machine import Action, Send
 from kvstore.machines.trace import Timer
 from kvstore.network import messages
+from kvstore.network.broadcast_messages import Supply
 from kvstore.network.messages import (
     AssignEntry,
     ChunkEntry,
@@ -103,7 +104,7 @@ class Shard:
             case messages.Assign():
                 self._check_assignment(message, frames)
                 self._serve(sender, message, now, partial(self._assign, sender, message, frames))
-            case messages.Supply():
+            case Supply():
                 self._supply(sender, message, frames)
             case messages.Declare():
                 if self.workers.replace(message.rank, message.life, sender):
@@ -240,7 +241,7 @@ class Shard:
         for entry, frame in zip(message.entries, frames, strict=True):
             check_assignment(entry, frame, self.stored.get(entry.key), self._chunk_elements, needs_whole)
 
-    def _supply(self, sender: str, message: messages.Supply, frames: Sequence[Frame]) -> None:
+    def _supply(self, sender: str, message: Supply, frames: Sequence[Frame]) -> None:
         if len(frames) != len(message.entries):
             raise ProtocolError(f"supply of {len(message.entries)} chunks came with {len(frames)} frames")
         for entry, frame in zip(message.entries, frames, strict=True):

@@ -27,7 +27,8 @@ from kvstore.dist.settings import JobSettings
 from kvstore.errors import KVStoreError, ProtocolError
 from kvstore.machines.machine import server_address
 from kvstore.network.addresses import is_on_this_machine
-from kvstore.network.messages import ChunkEntry, Compared, HeldEntry, Supply, SupplyEntry, ValueEntry
+from kvstore.network.broadcast_messages import Compared, HeldEntry, Supply, SupplyEntry
+from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.wire import batched, frame_bytes
 from kvstore.terms import MAX_ENTRIES, Frame
 from kvstore.values.arrays import host_view

@@ -10,7 +10,8 @@ import pytest
 
 import kvstore
 from kvstore.errors import ProtocolError
-from kvstore.network.messages import Assign, Supply
+from kvstore.network.broadcast_messages import Supply
+from kvstore.network.messages import Assign
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.shard import Shard
 
