@@ -16,6 +16,7 @@ import numpy as np
 from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import make_codec
+from kvstore.compression.two_stages import encodes_twice
 from kvstore.server.measure.codecs import codec_fields, measure, parse_codec
 from kvstore.server.tables import console, table
 
@@ -50,12 +51,14 @@ class Coding:
     """A measured codec: the share of the bytes that it sends, and the seconds that it takes per byte of a gradient.
 
     `suits_hook`: it works in `codec_hook` of DistributedDataParallel: it needs no servers and keeps its whole residual.
+    `two_stages`: the hook sums a share on each worker and encodes the mean again, rather than all-gathering gradients.
     """
 
     share: float = 1.0
     encode: float = 0.0
     decode: float = 0.0
     suits_hook: bool = True
+    two_stages: bool = True
 
 
 @dataclass(frozen=True)
@@ -102,6 +105,12 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
         worker, server = push.encode + pull.decode, push.decode + (pull.encode + pull.decode) / n
         return others * size * (push.share + pull.share), 2.0, size * (worker + server)
 
+    def all_reduce(push: Coding) -> tuple[float, float, float]:
+        """The same for `codec_hook`. Each stage exchanges sizes, then bytes."""
+        if n > 2 and push.two_stages:
+            return 2 * others * size * push.share, 4.0, size * (push.encode * (1 + 1 / n) + 2 * push.decode)
+        return (n - 1) * size * push.share, 2.0, size * (push.encode + n * push.decode)
+
     wrapped = "DistributedOptimizer(optimizer, model.named_parameters()"
     found = [
         Way("DistributedDataParallel", "as it is", 2 * others * size, ring, gathered=bucket),
@@ -110,11 +119,8 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
     for name, (push, pull) in codecs.items():
         params = codec_fields(name)
         hook = f"model.register_comm_hook(None, codec_hook({params}))"
-        computing = size * (push.encode + n * push.decode)
         if push.suits_hook:
-            found.append(
-                Way(f"codec_hook, {name}", hook, (n - 1) * size * push.share, ring, computing, gathered=bucket)
-            )
+            found.append(Way(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket))
         found.append(Way(f"servers, {name}", f"{wrapped}, compression_params={params})", *servers(push, pull)))
         for every in (50, 100, 500):
             code = f"LocalSteps(model, every={every}, compression_params={params})"
@@ -165,7 +171,8 @@ def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
         figure, codec = measure([sample], params), make_codec(params)
         amounts = figure.sent_bytes, figure.encode_seconds, figure.decode_seconds
         share, encode, decode = (amount / sample.nbytes for amount in amounts)
-        return Coding(share, encode, decode, suits_hook=not codec.accumulates and codec.residual_decay == 1)
+        suits_hook = not codec.accumulates and codec.residual_decay == 1
+        return Coding(share, encode, decode, suits_hook, encodes_twice(codec))
 
     return coding(params), Coding() if params.pull == "none" else coding(params.pull)
 

@@ -1,9 +1,9 @@
-"""The collectives of the all-reduce: all-to-all exchanges of bytes, on a communicator that nothing else uses.
+"""The collectives of the all-reduce: all-to-all exchanges of bytes.
 
-The all-reduce issues collectives from a background thread, whenever their input is ready. On the user's process group
-they would interleave differently on each rank with those of DDP, SyncBatchNorm or the program. So the same ranks form
-a second communicator: NCCL where the group has it for the gradients' device, otherwise gloo. It is built from the
-group's store, because `new_group` would need the processes outside the group too.
+Under DDP they are issued from a background thread while backward runs. On the user's process group they would
+interleave differently on each rank with those of DDP, SyncBatchNorm or the program. So the same ranks form a second
+communicator: NCCL where the group has it for the gradients' device, otherwise gloo. It is built from the group's
+store, because `new_group` would need the processes outside the group too.
 """
 
 from __future__ import annotations
@@ -19,15 +19,16 @@ from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from torch import Tensor
 
-HOST = torch.device("cpu")
-
 
 class Channel:
-    """Exchanges messages, 1-d tensors of bytes, among all ranks of a c10d backend that takes tensors on `device`."""
+    """Exchanges messages, 1-d tensors of bytes, among all ranks of a c10d backend or a process group.
 
-    def __init__(self, backend: Any, device: torch.device = HOST) -> None:
+    Messages are sent from `device`; None is the host.
+    """
+
+    def __init__(self, backend: Any, device: torch.device | None = None) -> None:
         self.backend = backend
-        self.device = device
+        self.device = device or torch.device("cpu")
         self.rank: int = backend.rank()
         self.world_size: int = backend.size()
         self.bytes_sent = 0
@@ -64,9 +65,9 @@ class Channel:
         return lambda: torch.stack(wait()).view(torch.int32).tolist()
 
     def close(self) -> None:
-        """Release the connections, so that ranks that still wait for this one fail too."""
+        """Release the connections, so that ranks that still wait for this one fail too. A group stays open."""
         backend, self.backend = self.backend, None
-        if backend is not None and self.device != HOST:
+        if self.device.type != "cpu" and not isinstance(backend, dist.ProcessGroup | None):
             backend.abort()
 
 
@@ -92,17 +93,23 @@ def uses_nccl(group: Any, device: torch.device) -> bool:
     return f"{device.type}:nccl" in dist.get_backend_config(group).split(",")
 
 
+def sending_device(group: Any, device: torch.device) -> torch.device:
+    """Return where the group takes the bytes of gradients on `device`. Raises ParameterError if it takes none."""
+    backends = dist.get_backend_config(group)
+    if f"{device.type}:" in backends:
+        return device
+    if "cpu:" not in backends:
+        raise refused("process_group", f"one with the backends {backends!r}", f"one that takes tensors on {device}")
+    return torch.device("cpu")
+
+
 def begin_connecting(group: Any, device: torch.device) -> Callable[[], Channel]:
     """Return a function that connects the ranks of `group` by a new channel; call it in any thread.
 
     This issues one collective on `group`, without waiting for it: rank 0 broadcasts a random name, so that the channel
     meets no keys of an earlier channel or an earlier run in the store. `device` holds the gradients.
     """
-    backends = dist.get_backend_config(group)
-    if f"{device.type}:" not in backends:
-        if "cpu:" not in backends:
-            raise refused("process_group", f"one with the backends {backends!r}", f"one that takes tensors of {device}")
-        device = HOST
+    device = sending_device(group, device)
     rank, world_size, nccl = group.rank(), group.size(), uses_nccl(group, device)
     options = getattr(group._get_backend(device), "options", None)  # some backends of third parties have none
     timeout = getattr(options, "_timeout", dist.default_pg_timeout)

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
+from kvstore.bindings.torch.ddp.channel import Channel, sending_device
 from kvstore.bindings.torch.ddp.plan import Gradient
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.parameters import refused
@@ -64,15 +65,17 @@ def average_shards(
     names = Names(model, exempt)
     process_group = dist.group.WORLD if process_group is None else process_group
     reducer = Reducer(policy, dist.get_rank(process_group), dist.get_world_size(process_group))
+    # Backward waits for each all-reduce, so its collectives have a fixed order, and the group itself can carry them.
+    channel = Channel(process_group, sending_device(process_group, next(iter(sharded)).device))
+    reducer.connect_by(lambda: channel)
     for group, (name, module) in sharded.items():
         module.set_all_reduce_hook(_ShardHook(name, group, names, reducer))
     for group in sharded:
         for parameter in group.fsdp_params:
             shard = parameter.sharded_param.detach().to_local()
-            sent = shard.to(group.device)  # an offloaded shard is on the CPU, which the process group may not take
+            sent = shard.to(channel.device)  # an offloaded shard is on the CPU, which the group may not take
             dist.broadcast(sent, group=process_group, group_src=0)
             shard.copy_(sent)
-    reducer.connect(process_group, next(iter(sharded)).device)
     return reducer
 
 

@@ -82,7 +82,7 @@ class CodecHook:
         reducer = self._reducer or self._start(state)
         reducer.connect(self._group, flat.device)
         job = reducer.submit(flat, gradients)
-        self._jobs = [*self._jobs, job] if bucket.index() else [job]
+        self._jobs = [*(other for other in self._jobs if not other.done() or other.exception()), job]
         if bucket.is_last():
             self._finish_step(flat.device)
         return _torch_future(job, bucket.buffer())

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from kvstore.compression.codec import BLOCK, CHUNK_ELEMENTS, Codec, Context, Params
+from kvstore.compression.codec import BLOCK, CHUNK_ELEMENTS, Context, Params
 from kvstore.compression.codecs.balanced import Balanced, columns_of
-from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.codecs.none import NoneParams
-from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.compression.registry import make_codec
+from kvstore.compression.two_stages import encodes_twice
 from kvstore.errors import CheckpointError
 
 EVERY_RANK = -1
@@ -80,18 +80,6 @@ class Piece(NamedTuple):
         """Return the context in which `rank` encodes this piece."""
         _, shape, dtype, _ = self.gradient
         return Context(self.key, self.n, rank=rank, round=self.round, seed=self.params.seed, dtype=dtype, shape=shape)
-
-
-def encodes_twice(codec: Codec) -> bool:
-    """Whether the mean may be encoded again: the codec is dense, and its error is small, unbiased or fed back.
-
-    A sparse codec would drop most of what the ranks selected, and one like TernGrad would add noise larger than the
-    mean itself, which does not average out over ranks.
-    """
-    if codec.params.type in ("2bit", "1bit"):
-        return feedback_enabled(codec)
-    dense = codec.suits_pulls or isinstance(codec, Eden) or codec.params.type in ("none", "natural")
-    return dense and codec.unit == "chunk"
 
 
 class Plan:

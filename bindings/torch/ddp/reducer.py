@@ -21,6 +21,7 @@ from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression, propagating
 from kvstore.compression.batched.slots import supports
 from kvstore.compression.codec import Params
+from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import CompressionPolicy, policy_to_json, warm_up
 from kvstore.compression.registry import make_codec
 from kvstore.errors import KVStoreError, MismatchError, NonFiniteError
@@ -126,7 +127,7 @@ class Reducer:
         channel = self._open()
         pieces = self._plan.next_round(gradients)
         if not self._agreed:
-            self._agree(channel, pieces, flat.device)
+            self._agree(channel, pieces, encodes_on_device(flat))
         coder: Coder
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
             values, least = flat, math.inf
@@ -152,18 +153,18 @@ class Reducer:
             warm_up(self._policy, announce=self._rank == 0)
             self._warm = True
 
-    def _agree(self, channel: Channel, pieces: Sequence[Piece], device: torch.device) -> None:
+    def _agree(self, channel: Channel, pieces: Sequence[Piece], on_device: bool) -> None:
         """Compare settings and plans with all ranks: a difference would garble gradients, or abort the process."""
         plan = [(piece.key, piece.n, piece.owner, piece.params.type, piece.round) for piece in pieces]
         own = [zlib.crc32(text.encode()) >> 1 for text in (policy_to_json(self._policy), repr(plan))]
-        found = channel.start_numbers([[*own, device.type != "cpu"]] * channel.world_size)()
+        found = channel.start_numbers([[*own, on_device]] * channel.world_size)()
         for rank, (settings, planned, _) in enumerate(found):
             if [settings, planned] != own:
                 what = "compression_params" if settings != own[0] else "parameters, `exempt` patterns or loaded states"
                 text = f"rank {rank} and rank {self._rank} have different {what}: they must be the same on every rank"
                 raise MismatchError(text, rank=rank)
         # The two coders frame their messages differently, so all ranks use the host's if one has to.
-        self._agreed, self._all_on_devices = True, all(on_device for _, _, on_device in found)
+        self._agreed, self._all_on_devices = True, all(other for _, _, other in found)
 
     @contextmanager
     def _on_stream(self, device: torch.device, ready: Any) -> Iterator[None]:

@@ -31,6 +31,13 @@ def test_a_step_takes_what_its_busiest_link_carries() -> None:
     assert found["100 local steps, auto"] == pytest.approx(0.4 + 6 / 16 / 100)
 
 
+def test_the_hook_sends_what_servers_do_unless_it_has_to_all_gather() -> None:
+    codecs = {**AUTO, "topk": (replace(TWO_BITS, two_stages=False), Coding())}
+    found = {way.name: way.bytes for way in ways(replace(SLOW, workers=8), codecs)}
+    assert found["codec_hook, auto"] == found["servers, auto"] == 2 * 7 / 8 * 50e6 / 16
+    assert found["codec_hook, topk"] == 7 * 50e6 / 16
+
+
 def test_backward_hides_an_exchange_that_is_shorter() -> None:
     assert seconds(replace(SLOW, bandwidth=1.25e9))["DistributedDataParallel"] == pytest.approx(0.4)
 

@@ -19,7 +19,7 @@ from kvstore.errors import (
     PayloadError,
     PeerLostError,
 )
-from tests.garbage import flat_memory
+from tests.cases.garbage import flat_memory
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

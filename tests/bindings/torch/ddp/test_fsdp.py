@@ -62,12 +62,13 @@ def check_options():
     resumed.load_state_dict(saved)
     second = gradients(other)
     assert all(map(torch.equal, gradients(net), second)) and not torch.equal(first[1], second[1])
-    found = []
+    found, between = [], mesh["machines"].get_group()
     for switch in ("set_requires_gradient_sync", "set_requires_all_reduce"):
         net, state = sharded({"type": "eden"}, exempt="0.*")
-        found.append((gradients(net, 3, switch), state.bytes_sent))
+        before = between._get_sequence_number_for_group()
+        found.append((gradients(net, 3, switch), (state.bytes_sent, between._get_sequence_number_for_group() - before)))
     (wanted, sent), (got, also_sent) = found
-    assert sent == also_sent
+    assert sent == also_sent and min(sent) > 0
     torch.testing.assert_close(got[0], wanted[0])
     assert got[0].any(1).sum() == 7 and got[1].ne(0).all()
     assert all((one - other).norm() < 0.05 * other.norm() for one, other in zip(got, wanted))
