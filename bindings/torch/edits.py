@@ -97,7 +97,7 @@ class Edits:
         marks = {name: fingerprint(tensors[name]) for name in names}
         for name, mark in list(marks.items()):
             track = self._tracks.get(name)
-            if track is None or track.mark.shape != mark.shape:  # the binding deals with new and resized tensors
+            if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
                 self.accept([name])
                 del marks[name]
             elif not _comparable(track.mark, mark):
@@ -249,8 +249,9 @@ def _probe(dtype: torch.dtype, device: torch.device) -> Tensor:
 
 @cache
 def _register_hooks() -> None:
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(_after_step)
+    """The hooks run eagerly, also within a compiled optimizer step."""
+    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
 
 
 def _watching(optimizer: torch.optim.Optimizer) -> list[tuple[Edits, list[str]]]:

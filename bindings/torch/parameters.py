@@ -83,6 +83,10 @@ class Parameters:
         self.fixed.update(fixed)
         return change if defined or gone else None
 
+    def fits(self, name: str) -> bool:
+        """Whether a trained tensor has the shape and dtype that it had at the last `refresh`."""
+        return (self.tensors[name].shape, self.tensors[name].dtype) == self._forms[name]
+
     def strangers(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
         """Return the tensors that an optimizer is about to update, and that have never been among these."""
         return [
@@ -96,8 +100,8 @@ class Parameters:
     def gradient(self, name: str) -> Tensor:
         """The gradient of one parameter; made of zeros where it has none."""
         tensor = self.tensors[name]
-        shape, dtype = self._forms[name]
-        if (tensor.shape, tensor.dtype) != (shape, dtype):
+        if not self.fits(name):
+            shape, _ = self._forms[name]
             what = f"shape from {tuple(shape)} to {tuple(tensor.shape)}"
             raise ArrayError(
                 f"parameter {name!r} has changed its {f'dtype to {tensor.dtype}' if tensor.shape == shape else what}: "

@@ -41,7 +41,7 @@ trainer = Trainer(
     ),
     train_dataset=train[kv.rank :: kv.num_workers],  # a part for each worker
     eval_dataset=test,
-    callbacks=[LocalStepsCallback(every=10)],
+    callbacks=[LocalStepsCallback(sync_every=10)],
 )  # fmt: skip
 
 before = trainer.evaluate()["eval_loss"] if kv.rank == 0 else 0

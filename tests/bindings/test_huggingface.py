@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError
 from kvstore.values.snapshot import latest_whole, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
@@ -83,3 +84,30 @@ def test_a_resumed_trainer_goes_on_where_it_was(callback: Any, make_job: Any, tm
 
     undisturbed = make_job(snapshot_dir=str(tmp_path), snapshot_every=2).parallel(train)
     assert make_job(resume=resume_text(latest_whole(tmp_path))).parallel(train) == undisturbed
+
+
+def test_the_callback_follows_the_model_and_a_second_training(callback, make_job):
+    def train(kv):
+        model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+        local, state = callback(sync_every=2, kvstore=kv, compression_params=None), SimpleNamespace(max_steps=2)
+        for outputs in (2, 3):
+            local.on_train_begin(ALONE, state, None, model=model)
+            model[1] = torch.nn.Linear(1, outputs)
+            torch.nn.init.constant_(model[1].bias, 10 + kv.rank)
+            local.on_step_end(ALONE, state, None)
+            model[1].bias.data += 2 * kv.rank
+            local.on_step_end(ALONE, state, None)
+        return model[1].bias.tolist()
+
+    assert make_job(workers=2).parallel(train) == [[11.0] * 3] * 2
+
+
+def test_workers_that_share_all_gpus_are_warned(callback, make_job, caplog, monkeypatch):
+    monkeypatch.setattr(DistStore, "local_rank", property(lambda kv: kv.rank))
+
+    def begin(kv):
+        args = SimpleNamespace(world_size=1, n_gpu=4)
+        callback(kvstore=kv).on_train_begin(args, SimpleNamespace(max_steps=100), None, model=torch.nn.Linear(1, 1))
+
+    make_job(workers=2).parallel(begin)
+    assert caplog.text.count("each use all 4 GPUs: launch them with --gpus-per-worker 1") == 1

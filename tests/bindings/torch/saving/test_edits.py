@@ -389,6 +389,31 @@ def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progres
     assert any("get the job's values back" in text for text in warnings_in(caplog))
 
 
+def test_local_steps_in_half_precision_from_the_middle_of_a_round(make_job):
+    def train(store):
+        run = Run("LocalSteps", store)
+        run.train(1, True).net.bfloat16()
+        run.net[2].weight.data.mul_(0.5)
+        return run.train(7, True).weights()
+
+    first, second = make_job(2, 1).parallel(train)
+    assert_same(first, second)
+    assert_same(first["2.weight"], (model()[2].weight.data / 2).bfloat16(), 0.02)
+
+
+def test_a_compiled_model_is_the_same_model():
+    run, alone = Run("LocalSteps", kvstore.create("local"), outer_momentum=0.9), Run()
+    compiled = torch.compile(run.net, backend="eager")
+    load(alone)
+    run.net.load_state_dict(alone.weights())
+    run.optimizer = torch.optim.SGD(compiled.parameters(), 0.0)
+    for _ in range(4):
+        compiled(torch.ones(5)).backward()
+        run.optimizer.step()
+        run.local.step()
+    assert_same(run.net.state_dict(), alone.weights())
+
+
 def test_a_module_fits_weights_loaded_through_data_and_a_new_head():
     module = Module(model(), nn.functional.mse_loss, "local", optimizer="sgd", optimizer_params={"learning_rate": RATE})
     alone, batch = Run(), (torch.ones(4, 5), torch.ones(4, 3))
