@@ -127,7 +127,12 @@ def _read(path: Path) -> str:
 
 
 def admit(socket: Socket, secret: str) -> None:
-    """Let only those who know `secret` connect to what the socket is bound to from now on; '' for everyone."""
+    """Let only those who know `secret` connect to what the socket is bound to from now on; '' for everyone.
+
+    Peers must speak ZMTP 3 in either case. By default an open socket takes any other bytes, such as an HTTP request,
+    for messages of ZMTP 1.0, which has no greeting. A ZAP domain turns that off, and needs no ZAP handler.
+    """
+    socket.setsockopt(zmq.ZAP_DOMAIN, b"gradkv")
     if secret:
         socket.setsockopt(zmq.CURVE_SECRETKEY, _private_key(secret))
     socket.setsockopt(zmq.CURVE_SERVER, int(bool(secret)))

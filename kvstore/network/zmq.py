@@ -223,7 +223,8 @@ class ZmqTransport:
             if not frames:
                 frames.append(frame.bytes)  # the header: small, and msgpack wants bytes
                 if self._visitors is not None:  # only messages that came to the ROUTER have no frame yet
-                    self._visitors.complete.add(frame.get(_FROM))
+                    with contextlib.suppress(zmq.ZMQError):  # the connection was reset before ZeroMQ saw its address
+                        self._visitors.complete.add(frame.get(_FROM))
             elif len(frames) <= limit:  # keep one frame over the limit, so that `Wire` refuses the message
                 frames.append(frame.buffer)
 
