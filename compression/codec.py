@@ -12,11 +12,12 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, TypeAlias, cast
 
 import msgspec
 import numpy as np
 
+from kvstore.compat.names import moved_member
 from kvstore.errors import ParameterError
 from kvstore.parameters import convert_value, fields_of, wrong_parameter
 from kvstore.terms import Key
@@ -107,6 +108,11 @@ class Context(msgspec.Struct, frozen=True, eq=False):
     dtype: np.dtype[Any] = np.dtype(np.float32)
     shape: tuple[int, ...] = ()
     earlier: int = 0
+
+    @property
+    def limits(self) -> Any:
+        """For codecs of the first interface; see `kvstore.compat.codecs`."""
+        return moved_member(__name__, "Limits")()
 
     def __str__(self) -> str:
         return f"key {self.key!r}, chunk {self.chunk}, rank {self.rank}"
@@ -233,6 +239,14 @@ class Codec(ABC):
         count = payload.meta.get("count")
         return min(max(count, 0), ctx.n) / ctx.n if isinstance(count, int) else 1.0
 
+    def check(self, payload: Payload, ctx: Context) -> None:
+        """Raise PayloadError if the payload breaks the format."""
+        self.open(payload, ctx)
+
+    def sum_encoded(self, payloads: Sequence[Payload], ctx: Context) -> Payload | None:
+        """For callers of the first interface. None tells them to decode the payloads, as `add_all` does."""
+        return None
+
     def decode_add(self, payload: Payload, out: Array, ctx: Context) -> None:
         """Add the decoded chunk to `out`. Raises PayloadError; `out` is then unchanged."""
         self.add(self.open(payload, ctx), out)
@@ -259,3 +273,9 @@ class Scaled(Codec):
     @abstractmethod
     def advice(self, threshold: float) -> str:
         """Say what to set if the share sent is unusual. `threshold` is the one that would suit 2bit."""
+
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+
+    def __getattr__(name: str) -> object:
+        return moved_member(__name__, name)

@@ -7,6 +7,7 @@ entry point of the group `gradkv.codecs`: name = 'package.module:Class'.
 from __future__ import annotations
 
 import importlib
+import inspect
 import json
 from collections.abc import Mapping
 from contextlib import suppress
@@ -80,6 +81,10 @@ def codec_class(name: str) -> type[Codec]:
     if isinstance(target, str):
         module, _, member = target.partition(":")
         target = cast(type[Codec], getattr(importlib.import_module(module), member))
+    if not issubclass(target, Codec) or inspect.isabstract(target):
+        from kvstore.compat.codecs import adapt_codec
+
+        return adapt_codec(target)
     return target
 
 

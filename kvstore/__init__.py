@@ -15,11 +15,13 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
+import sys
 from collections.abc import Iterator
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 from weakref import WeakValueDictionary
 
+from kvstore.compat.names import MovedModules
 from kvstore.config import ENVIRONMENT, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config, set_log_level
 from kvstore.errors import (
     AddressError,
@@ -53,6 +55,8 @@ if TYPE_CHECKING:
     from kvstore.gossip.store import GossipStore
     from kvstore.optimizer.local_steps import LocalSteps
     from kvstore.optimizer.qsvrg import QSVRG
+
+sys.meta_path.append(MovedModules())
 
 __version__ = "0.1.0"
 __all__ = [

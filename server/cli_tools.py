@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import click
 
+from kvstore.compat.demo import demo
 from kvstore.config import ENVIRONMENT, FORMAT, Config, checked_level, read_config
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.gossip.settings import read_gossip_settings
@@ -239,4 +240,4 @@ def simulate_gossip(
     return 0
 
 
-COMMANDS = (status, check, codecs, bench_codec, plan, simulate_gossip)
+COMMANDS = (status, check, codecs, bench_codec, plan, simulate_gossip, demo)

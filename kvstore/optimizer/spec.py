@@ -26,6 +26,7 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
+from kvstore.compat.names import OPTIMIZER_GROUP
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError, ServerError, UnknownNameError, nearest_first
 from kvstore.optimizer.schedules import Rate, Schedule, make_schedule
 from kvstore.parameters import convert_parameters, convert_value, wrong_parameter
@@ -186,7 +187,8 @@ def find_optimizer(name: str) -> type[Optimizer[Any]]:
     if entry is None:
         from importlib.metadata import entry_points  # here, since it takes as long to import as all of ours
 
-        entry = next((found.value for found in entry_points(group=ENTRY_POINT_GROUP, name=name.lower())), None)
+        groups = ENTRY_POINT_GROUP, OPTIMIZER_GROUP
+        entry = next((found.value for group in groups for found in entry_points(group=group, name=name.lower())), None)
     if entry is None:
         near = nearest_first(name, OPTIMIZERS)
         text = (

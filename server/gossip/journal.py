@@ -51,7 +51,7 @@ def read_journal(path: Path, job: str = "") -> Journal | None:
         CheckpointError: the file is no journal, cannot be read, or is that of another job.
     """
     try:
-        journal = msgspec.json.decode(path.read_bytes(), type=Journal)
+        journal = _decode(path.read_bytes())
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:
@@ -61,6 +61,17 @@ def read_journal(path: Path, job: str = "") -> Journal | None:
         text = f"{path} is the journal of job {journal.job!r}, this is job {job!r}: remove it, or name another file"
         raise CheckpointError(text, path=str(path))
     return journal
+
+
+def _decode(text: bytes) -> Journal:
+    try:
+        return msgspec.json.decode(text, type=Journal)
+    except msgspec.ValidationError:
+        from kvstore.compat.journal import migrate_journal
+
+        if journal := migrate_journal(text):
+            return journal
+        raise
 
 
 class JournalFile:

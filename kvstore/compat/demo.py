@@ -1,0 +1,40 @@
+"""`kvstore-server demo`: runs the program of `scripts/demo` with the 2-bit codec."""
+
+from __future__ import annotations
+
+import importlib
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import click
+
+
+def _root() -> Path:
+    """Return the folder that has `scripts/training`: this one in a wheel (see `setup.py`), else the repository."""
+    folder = Path(__file__).resolve().parent
+    return folder if (folder / "scripts" / "training").is_dir() else folder.parents[1]
+
+
+@click.command(hidden=True)
+@click.option("--data", metavar="digits|fashion-mnist", help="The images  [default: digits]")
+@click.option("--epochs", metavar="N", help="Passes over the images.")
+@click.option("-n", "--workers", metavar="N", help="How many  [default: 2, with --gossip 8]")
+@click.option("-s", "--servers", metavar="N", help="How many  [default: 2]")
+@click.option("--gossip", is_flag=True, help="Compare servers and gossip over slow links.")
+@click.option("--threshold", metavar="NUMBER", default="auto", show_default=True, help="Of the 2-bit codec.")
+@click.option("--output", metavar="DIR", help="Folder for the results  [default: demo-results]")
+@click.option("--seed", metavar="N", help="Of weights and data order  [default: 0]")
+@click.option("--seeds", metavar="N", help="Number of runs to average  [default: 1]")
+def demo(gossip: bool, threshold: str, **options: Any) -> int:
+    """Train a small classifier with and without 2-bit compression, and compare."""
+    sys.path.insert(0, str(_root()))
+    program = importlib.import_module("scripts.training.demo")
+    arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
+    arguments += ["--gossip"] if gossip else [f"--codec=2bit,threshold={threshold}"]
+    parsed = program.main.make_context("kvstore-server demo", arguments).params
+    code: int = program.run_demo(**parsed)
+    if not gossip and (results := parsed["output"] / "accuracy.json").exists():
+        shutil.copy2(results, results.with_name("results.json"))
+    return code

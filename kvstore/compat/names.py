@@ -1,0 +1,42 @@
+"""Earlier names of modules, of their members and of entry-point groups. Targets are imported on first use."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+OPTIMIZER_GROUP = "kvstore.optimizers"
+"""The earlier name of the entry-point group `gradkv.optimizers`, which takes precedence."""
+
+MODULES = {"kvstore.compression.twobit": "kvstore.compression.codecs.twobit"}
+MEMBERS = {
+    "kvstore.compression.codec": {
+        **dict.fromkeys(("payload_bytes", "payload_integer", "payload_number"), "kvstore.compression.payloads"),
+        **dict.fromkeys(("CompressionType", "Feedback", "Limits", "Number", "OnNonFinite"), "kvstore.compat.codecs"),
+    },
+    "kvstore.gossip": {"GossipStore": "kvstore.gossip.store"},
+}
+"""For each module, the members that it once had, and the modules that have them now."""
+
+
+def moved_member(module: str, name: str) -> Any:
+    """Implement `__getattr__` for a module of `MEMBERS`."""
+    if name not in MEMBERS[module]:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(MEMBERS[module][name]), name)
+
+
+class MovedModules:
+    """An import finder and loader for `MODULES`. It belongs at the end of `sys.meta_path`."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create the placeholder that `exec_module` replaces."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(MODULES[module.__name__])
