@@ -30,12 +30,15 @@ NEEDS_PACKAGE = re.compile(r"^(\w+ = )?pytest\.importorskip\(", re.MULTILINE)
 SLOW = frozenset(("slow", "gpu", "processes"))
 PRELOADED = "GRADKV_TEST_PRELOADED"
 """Has the command of the fixture `preloaded`, as JSON."""
+GC_THRESHOLD = 50_000
+"""New objects between two garbage collections. With Python's default, imports and simulations collect all the time."""
 MANY_SEEDS = 2
 """Of a test that is repeated for many values of `seed`, so many are quick."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Choose the seed and start what `preloaded` is for, once for all processes of xdist, which inherit variables."""
+    gc.set_threshold(GC_THRESHOLD)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
         stack = ExitStack()

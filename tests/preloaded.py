@@ -60,6 +60,7 @@ def serve(listener: socket.socket) -> list[str]:
             os._exit(0)
         connection, _ = listener.accept()
         if not gc.get_freeze_count():
+            gc.disable()  # imports make next to no garbage
             import sklearn.datasets
             import torch._dynamo  # by the first step of an optimizer
 
@@ -67,14 +68,15 @@ def serve(listener: socket.socket) -> list[str]:
             import kvstore.dist.store
 
             assert sklearn and torch and kvstore
-            gc.freeze()
         if connection.recv(1) == b"+":  # half as long again as PyTorch, and few programs need it
             with suppress(ImportError):  # the program then says what it lacks
                 import peft
                 from transformers import AutoTokenizer
 
                 assert peft and AutoTokenizer
+        gc.freeze()  # else each program's collections would walk, and so copy, all that was imported
         if os.fork() == 0:
+            gc.enable()
             break
         connection.close()
         with suppress(ChildProcessError):
