@@ -40,7 +40,7 @@ def run(*command: str, timeout: float = 300, kernels: str = "numpy", folder: Pat
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
     process = subprocess.Popen(
         [sys.executable, *command], cwd=folder, text=True,
-        env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels},
+        env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels, "KVSTORE_JOIN_TIMEOUT": "200"},
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
     )  # fmt: skip
     try:
