@@ -202,9 +202,11 @@ class DistStore(KVStore):
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         with self._opened():
             self._calls.flush()
-            for target, (array,) in self._keys.with_values(pairs, "set_value"):
-                arrays = {VALUE: host_view(array, target.key, target.dtype)}
-                write_key(self._calls, target, arrays, 0 if reset_optimizer else None, target.encoder.earlier)
+            values = self._keys.with_values(pairs, "set_value")
+            with self._calls.showing("sending values", sum(target.nbytes for target, _ in values)):
+                for target, (array,) in values:
+                    arrays = {VALUE: host_view(array, target.key, target.dtype)}
+                    write_key(self._calls, target, arrays, 0 if reset_optimizer else None, target.encoder.earlier)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         return lending(lambda: self._push(key, value, priority))

@@ -137,7 +137,9 @@ class OwnValue(Receiver):
 
 
 def flat_value(key: DistKey, value: Any) -> NDArray:
-    """Return a value as a flat array on the host."""
+    """Return a value as a flat array on the host. Ranks other than 0 may give a meta tensor, which counts as zeros."""
+    if key.rank and getattr(value, "is_meta", False):
+        return np.zeros(key.elements, key.dtype)
     return host_view(value, key.key).reshape(-1)
 
 

@@ -140,6 +140,15 @@ def test_a_pretrained_model_sends_only_its_fresh_head(make_job, uploaded, kind):
     assert (+uploaded, downloaded(job)) == ({0: 400 + BYTES * (kind == "on servers")}, [0, 400])
 
 
+def test_other_ranks_may_give_meta_tensors(make_job):
+    torch = pytest.importorskip("torch")
+
+    def broadcast(store):
+        return store.broadcast("w", torch.ones(3, device="meta" if store.rank else "cpu"), out=torch.empty(3)).tolist()
+
+    assert make_job(2, 1).parallel(broadcast) == [[1, 1, 1]] * 2
+
+
 def test_servers_get_shared_values_where_a_replacement_may_need_them(make_job):
     job = make_job(2, 1, min_workers=1)
     job.parallel(lambda store: store._synchronize(["w"], [weights(0)], in_place=True))
