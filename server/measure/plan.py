@@ -106,10 +106,10 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
         return others * size * (push.share + pull.share), 2.0, size * (worker + server)
 
     def all_reduce(push: Coding) -> tuple[float, float, float]:
-        """The same for `codec_hook`. Each stage exchanges sizes, then bytes."""
+        """The same for `codec_hook`. Each stage exchanges sizes, then bytes, for one bucket after another."""
         if n > 2 and push.two_stages:
-            return 2 * others * size * push.share, 4.0, size * (push.encode * (1 + 1 / n) + 2 * push.decode)
-        return (n - 1) * size * push.share, 2.0, size * (push.encode + n * push.decode)
+            return 2 * others * size * push.share, 4 / bucket, size * (push.encode * (1 + 1 / n) + 2 * push.decode)
+        return (n - 1) * size * push.share, 2 / bucket, size * (push.encode + n * push.decode)
 
     wrapped = "DistributedOptimizer(optimizer, model.named_parameters()"
     found = [

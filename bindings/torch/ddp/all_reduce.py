@@ -53,7 +53,9 @@ def all_reduce(segments: Sequence[Pieces], coder: Coder, channel: Channel) -> No
         _gather(pieces, coder, channel) if pieces[0].owner == EVERY_RANK else _two_stages(pieces, coder, channel)
         for pieces in reversed(segments)
     ]
-    running: list[Steps] = []
+    running = [waiting.pop()] if waiting else []
+    for steps in running * 2:  # the link is idle, so the first segment does not wait until the second is encoded
+        next(steps, None)
     while waiting or running:
         started = [waiting.pop()] if waiting else []
         running = [steps for steps in (*started, *running) if next(steps, False) is None]

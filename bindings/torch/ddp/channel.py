@@ -8,7 +8,9 @@ store, because `new_group` would need the processes outside the group too.
 
 from __future__ import annotations
 
+import math
 import secrets
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -18,6 +20,8 @@ import torch.distributed as dist
 from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from torch import Tensor
+
+_PROBES = 3
 
 
 class Channel:
@@ -63,6 +67,16 @@ class Channel:
         rows = torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
         wait = self.start(rows.unbind(), [rows.shape[1]] * self.world_size)
         return lambda: torch.stack(wait()).view(torch.int32).tolist()
+
+    def round_trip(self) -> float:
+        """Return the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
+        best = math.inf
+        for _ in range(_PROBES):
+            start = time.perf_counter()
+            self.start_numbers([[0]] * self.world_size)()
+            best = min(best, time.perf_counter() - start)
+        microseconds = self.start_numbers([[int(min(best, 60) * 1e6)]] * self.world_size)()
+        return max(own for (own,) in microseconds) / 1e6
 
     def close(self) -> None:
         """Release the connections, so that ranks that still wait for this one fail too. A group stays open."""

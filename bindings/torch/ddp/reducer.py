@@ -27,8 +27,10 @@ from kvstore.compression.registry import make_codec
 from kvstore.errors import KVStoreError, MismatchError, NonFiniteError
 from torch import Tensor
 
-_SEGMENTS, _LEAST_SEGMENT = 4, 2**19
-"""More or smaller segments would overlap more computing with the transfer, but each costs round trips."""
+_LEAST_SEGMENT = 2**19
+_SEGMENT_PER_SECOND = 2e8
+"""Segments let encoding overlap with the transfer, but each costs about two round trips. So a segment has at least the
+elements that one core encodes and decodes in that time. How a tensor is segmented does not affect the result."""
 
 
 def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
@@ -61,6 +63,7 @@ class Reducer:
         self._channel: Channel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
+        self._segment = math.inf
         self._warm = False
         self._agreed = False
         self._all_on_devices = False
@@ -133,7 +136,7 @@ class Reducer:
             values, least = flat, math.inf
             coder = DeviceCoder(flat, self._memory, self._batches, self._rank, channel.world_size)
         else:
-            values, least = flat.cpu(), max(flat.numel() / _SEGMENTS, _LEAST_SEGMENT)
+            values, least = flat.cpu(), self._segment
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
         all_reduce(segments(pieces, channel.world_size, least), coder, channel)
@@ -146,6 +149,7 @@ class Reducer:
             assert self._connect is not None
             self._channel = self._connect()
             weakref.finalize(self, self._channel.close)
+            self._segment = max(_SEGMENT_PER_SECOND * self._channel.round_trip(), _LEAST_SEGMENT)
         return self._channel
 
     def _warm_up(self) -> None:

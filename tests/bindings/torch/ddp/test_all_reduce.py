@@ -107,7 +107,7 @@ def same(first, second):
 
 
 MODELS = {
-    "one matrix": {"weight": (1000, 700)},
+    "one matrix": {"weight": (1000, 500)},
     "one vector": {"weight": (300_001,)},
     "equal layers": {f"layer {place}": (192, 192) for place in range(17)} | {"weight": (192, 192)},
     "mixed": {"weight": (2000, 192), "up": (768, 192), "up.bias": (768,), "down": (192, 768), "norm": (192,)}
@@ -202,8 +202,20 @@ def test_nan_is_refused_on_all_ranks(count, name):
     assert ranks.mean(drawn(count))[name].isfinite().all()
 
 
+@pytest.mark.parametrize("setting", [AUTO, {"type": "2bit"}, {"type": "topk"}])
+def test_high_latency_means_fewer_collectives_for_the_same_bits(setting, monkeypatch):
+    tensors, found = drawn(3, {"a": (600, 900), "b": (50,), "c": (600, 900), "d": (90, 90)}), []
+    for seconds in (0.0, 0.05):
+        monkeypatch.setattr(Channel, "round_trip", lambda _, seconds=seconds: seconds)
+        ranks = Ranks(3, setting)
+        found.append((ranks.mean(tensors, exempt=["b"]), len(ranks.sent()[0])))
+    (near, many), (far, few) = found
+    assert same(near, far)
+    assert few < many
+
+
 def test_submitting_does_not_wait_for_other_ranks():
-    ranks, buckets = Ranks(3), [drawn(3, {name: (700, 900)}) for name in "ab"]
+    ranks, buckets = Ranks(3), [drawn(3, {name: (70, 900)}) for name in "ab"]
     submitted = []
     for rank in range(3):
         assert not any(job.done() for _, job in submitted)

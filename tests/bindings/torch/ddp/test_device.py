@@ -19,6 +19,7 @@ from kvstore.bindings.torch import codec_hook  # noqa: E402
 from kvstore.bindings.torch.ddp import reducer  # noqa: E402
 from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
+from kvstore.compression.policy import warm_up  # noqa: E402
 from kvstore.errors import NonFiniteError  # noqa: E402
 from tests.simulator import pretend  # noqa: E402
 
@@ -130,6 +131,8 @@ def check_crossings(device):
 
 def main(folder):
     torch.set_num_threads(1)
+    for name in ("auto", "2bit", "fp16"):  # once, for all three processes
+        warm_up(reducer.parse_policy({"type": name}))
     rank = next((rank for rank in (1, 2) if os.fork() == 0), 0)
     device = pretend.install()
     both = f"cpu:gloo,{pretend.NAME}:gloo"
@@ -143,6 +146,7 @@ def main(folder):
 
 def test_gradients_are_encoded_on_their_device(tmp_path, preloaded):
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[4])}
+    environment.pop("KVSTORE_KERNELS", None)
     command = [*preloaded, __file__, str(tmp_path)]
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
