@@ -50,6 +50,7 @@ LAYERS = (
     ("machines",),
     ("store",),
     ("optimizer",),
+    ("checkpoint",),
     ("local", "dist", "gossip", "launchers"),
     ("__init__",),
     ("server", "bindings"),

@@ -22,11 +22,11 @@ from safetensors.torch import load
 import torch
 from kvstore.bindings.torch.parameters import Parameters, Source, named_tensors, refused
 from kvstore.bindings.torch.store import BindingKeys, Store, broadcast_tensors, open_store
+from kvstore.checkpoint.format import replaced, safetensors_frames
 from kvstore.dist.store import DistStore
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view
-from kvstore.values.checkpoint import replaced, safetensors_frames
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")

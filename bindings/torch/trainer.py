@@ -14,12 +14,12 @@ from kvstore.bindings.torch.parameters import Change, Parameters, Source, refuse
 from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
 from kvstore.bindings.torch.states import KeptStates, load_states, save_states
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
+from kvstore.checkpoint.format import read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec
 from kvstore.parameters import convert_value
 from kvstore.store import KVStore
-from kvstore.values.checkpoint import read_header
 
 Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 

@@ -13,6 +13,7 @@ from functools import partial
 from os import PathLike
 from typing import Any
 
+from kvstore.checkpoint.periodic import resumed
 from kvstore.compression.encoder import Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
@@ -49,7 +50,6 @@ from kvstore.values.keys import (
     pair_values,
     single_values,
 )
-from kvstore.values.snapshot import resumed
 from kvstore.values.state import VALUE
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.checkpoint.format import remove_drafts
+from kvstore.checkpoint.periodic import complete, latest_whole, parts_in, resume_text, run_of
 from kvstore.errors import CheckpointError, ConfigError
-from kvstore.values.checkpoint import remove_drafts
-from kvstore.values.snapshot import complete, latest_whole, parts_in, resume_text, run_of
 
 
 class StartingPoint(NamedTuple):

@@ -13,6 +13,7 @@ import secrets
 import threading
 from pathlib import Path
 
+from kvstore.checkpoint.periodic import complete, latest_whole, parts_in, resume_text
 from kvstore.config import environment_of, read_config
 from kvstore.errors import KVStoreError
 from kvstore.launchers.beside import Beside, describe_job
@@ -21,7 +22,6 @@ from kvstore.launchers.machine import free_local_rank
 from kvstore.launchers.place import Place
 from kvstore.network.messages import Exited
 from kvstore.terms import Role
-from kvstore.values.snapshot import complete, latest_whole, parts_in, resume_text
 
 LOOK_EVERY = 0.2  # seconds between two looks at the processes
 ANSWER = 1.0  # seconds that the scheduler has to confirm that it knows of the end of a worker

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from kvstore.checkpoint.state import filled_encoder
 from kvstore.compression.codec import Context
 from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder, Prepared
@@ -21,7 +22,6 @@ from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_named
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import CheckpointError
-from kvstore.optimizer.saved import filled_encoder
 from kvstore.optimizer.spec import Optimizer
 from kvstore.store import Updater
 from kvstore.terms import Key

@@ -15,16 +15,16 @@ from dataclasses import replace
 from os import PathLike
 from typing import Any, TypeVar, cast
 
+from kvstore.checkpoint.format import Checkpoint, new_save
+from kvstore.checkpoint.state import Extent, load_state, optimizer_part, save_state
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.local.key import LocalKey
-from kvstore.optimizer.saved import Extent, load_state, optimizer_part, save_state
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
 from kvstore.parameters import wrong_parameter
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key
 from kvstore.values.arrays import check_outs, host_view
-from kvstore.values.checkpoint import Checkpoint, new_save
 from kvstore.values.counters import stats_of
 from kvstore.values.dtypes import accumulator, is_float
 from kvstore.values.keys import (

@@ -38,7 +38,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from kvstore.values.snapshot import complete, parts_in
+from kvstore.checkpoint.periodic import complete, parts_in
 from scripts.bench.network import Network, execute, inside, made
 
 TRAINING = Path(__file__).with_name("chaos_training.py")

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
+from kvstore.checkpoint.format import replaced
 from kvstore.errors import CheckpointError
 from kvstore.network.gossip_messages import Result
 from kvstore.network.messages import Register
-from kvstore.values.checkpoint import replaced
 
 EVERY = 1.0
 """Seconds between two writings."""

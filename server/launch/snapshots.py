@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
+from kvstore.checkpoint.format import remove_drafts
+from kvstore.checkpoint.periodic import complete, latest_whole, parts_in, resume_text
 from kvstore.config import environment_of
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.process import STOPPED
 from kvstore.server.tables import remark
-from kvstore.values.checkpoint import remove_drafts
-from kvstore.values.snapshot import complete, latest_whole, parts_in, resume_text
 
 
 def snapshot_settings(folder: str | None, every: int | None, resume: str | None, gossip: bool) -> dict[str, str]:

@@ -16,6 +16,8 @@ from typing import TypeAlias
 
 import numpy as np
 
+from kvstore.checkpoint.format import in_a_hurry
+from kvstore.checkpoint.periodic import Snapshot, jobs_resumed, resumed, short_name
 from kvstore.compression.policy import policy_from_json, warm_up
 from kvstore.config import Config
 from kvstore.errors import ConfigError, KVStoreError, ServerError
@@ -36,8 +38,6 @@ from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.snapshot import SnapshotWriter, at_once
 from kvstore.terms import Failure, Frame, Role
-from kvstore.values.checkpoint import in_a_hurry
-from kvstore.values.snapshot import Snapshot, jobs_resumed, resumed, short_name
 
 log = logging.getLogger("kvstore.server")
 Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError
-from kvstore.values.snapshot import latest_whole, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")

@@ -23,6 +23,8 @@ from contextlib import suppress
 from os import PathLike
 from pathlib import Path
 
+from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.state import filled_encoder, load_state, note_rounds, save_state
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import codec_named
 from kvstore.dist.calls import Calls
@@ -31,11 +33,9 @@ from kvstore.dist.saving.chunk_states import read_states, write_key
 from kvstore.dist.settings import JobSettings
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, MismatchError, PeerLeftError, PeerLostError
 from kvstore.network.messages import Gone
-from kvstore.optimizer.saved import filled_encoder, load_state, note_rounds, save_state
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
 from kvstore.terms import Key, Role
 from kvstore.values.arrays import encoder_state
-from kvstore.values.checkpoint import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 
 log = logging.getLogger("kvstore")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kvstore.checkpoint.format import Checkpoint
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
 from kvstore.dist.operation import Answer, Request
@@ -11,7 +12,6 @@ from kvstore.errors import OperationTimeoutError
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import ReadState, WriteState
 from kvstore.terms import Key
-from kvstore.values.checkpoint import Checkpoint
 from kvstore.values.dtypes import as_bytes_view
 from kvstore.values.state import (
     ON_SERVERS,

@@ -17,19 +17,19 @@ from typing import Any
 
 import msgspec
 
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint
+from kvstore.checkpoint.periodic import Snapshot, read_snapshot
+from kvstore.checkpoint.state import check_states, filled_encoder
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
 from kvstore.dist.saving.checkpoint import unsent_arrays
 from kvstore.dist.saving.chunk_states import write_key
 from kvstore.dist.settings import JobSettings
 from kvstore.errors import CheckpointError
-from kvstore.optimizer.saved import check_states, filled_encoder
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
 from kvstore.terms import Key
 from kvstore.values.arrays import check_match, host_view
-from kvstore.values.checkpoint import Checkpoint, read_checkpoint
 from kvstore.values.dtypes import NDArray
-from kvstore.values.snapshot import Snapshot, read_snapshot
 from kvstore.values.state import CODEC, OPTIMIZER, VALUE, Arrays, below, prefixed
 
 log = logging.getLogger("kvstore")

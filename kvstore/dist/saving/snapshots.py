@@ -18,6 +18,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
+from kvstore.checkpoint.periodic import PAUSE_BUDGET, HeldChunk, Snapshot, jobs_resumed, short_name, write_part
 from kvstore.config import Config
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
@@ -30,10 +32,8 @@ from kvstore.machines.handle import Handle
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot
 from kvstore.terms import Key, Role
-from kvstore.values.checkpoint import Checkpoint, write_checkpoint
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
-from kvstore.values.snapshot import PAUSE_BUDGET, HeldChunk, Snapshot, jobs_resumed, short_name, write_part
 from kvstore.values.state import VALUE
 
 log = logging.getLogger("kvstore")

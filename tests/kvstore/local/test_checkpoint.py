@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.format import read_checkpoint, write_checkpoint
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.local.store import LocalStore
-from kvstore.values.checkpoint import read_checkpoint, write_checkpoint
 from kvstore.values.dtypes import DTYPES
 
 TWO_BIT = {"type": "2bit", "threshold": 0.5}

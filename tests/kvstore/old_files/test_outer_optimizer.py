@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.values.snapshot import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 
 GOLDEN = Path(__file__).parent / "golden" / "outer"
 

@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.config import Config
 from kvstore.errors import CheckpointError
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.server.gossip.journal import read_journal
-from kvstore.values.snapshot import latest_whole, resume_text
 from scripts.tools.write_old_files import LAST, OPTIMIZERS, SAVED, SHAPE, set_up, train
 
 RELEASES = sorted((Path(__file__).parent / "releases").iterdir())

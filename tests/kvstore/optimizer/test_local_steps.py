@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import (
     ArrayError,
     ConfigError,
@@ -21,7 +22,6 @@ from kvstore.errors import (
 from kvstore.local.store import LocalStore
 from kvstore.machines.handle import Handle
 from kvstore.values.dtypes import NDArray
-from kvstore.values.snapshot import latest_whole, resume_text
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 
 __all__ = ["make_job"]

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.periodic import latest_whole, read_snapshot, resume_text, resumed
 from kvstore.dist.saving.snapshots import Snapshots
 from kvstore.errors import KVStoreError
 from kvstore.terms import Role
-from kvstore.values.snapshot import latest_whole, read_snapshot, resume_text, resumed
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]

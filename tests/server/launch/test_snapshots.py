@@ -9,10 +9,10 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from kvstore.checkpoint.periodic import Snapshot, resumed, write_part
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.snapshots import from_last_snapshot, run_with_snapshots, snapshot_settings
-from kvstore.values.snapshot import Snapshot, resumed, write_part
 
 Planner: TypeAlias = Callable[..., Plan]
 

@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ArrayError, ConfigError
-from kvstore.values.snapshot import latest_whole, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")

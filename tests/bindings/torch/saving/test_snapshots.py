@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.values.snapshot import latest_whole, resume_text
+from kvstore.checkpoint.periodic import latest_whole, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")

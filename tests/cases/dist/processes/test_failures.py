@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.values.checkpoint import read_checkpoint
+from kvstore.checkpoint.format import read_checkpoint
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from pathlib import Path

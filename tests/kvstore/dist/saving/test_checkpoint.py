@@ -12,12 +12,12 @@ import ml_dtypes
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
 from kvstore.dist.saving.chunk_states import read_states, write_key
 from kvstore.dist.store import DistStore
 from kvstore.errors import ArrayError, CheckpointError, ConfigError, KeyNotInitializedError, OperationTimeoutError
 from kvstore.local.store import LocalStore
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer, OptimizerParams, make_spec
-from kvstore.values.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 
 MakeJob = Callable[..., Any]
 SHAPES: dict[Any, Any] = {"w": ((70, 3), np.float32), "h": ((100,), ml_dtypes.bfloat16), 7: ((), np.float64)}

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.format import read_checkpoint, write_checkpoint
 from kvstore.dist.store import DistStore
 from kvstore.errors import CheckpointError
 from kvstore.store import KVStore
-from kvstore.values.checkpoint import read_checkpoint, write_checkpoint
 
 MakeJob = Callable[..., Any]
 CODECS: list[dict[str, object]] = [

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.periodic import HeldChunk, Snapshot, latest_whole, resume_text, write_part
 from kvstore.errors import ArrayError, CheckpointError
-from kvstore.values.snapshot import HeldChunk, Snapshot, latest_whole, resume_text, write_part
 from tests.kvstore.conftest import wait_for_snapshot
 
 MakeJob = Callable[..., Any]

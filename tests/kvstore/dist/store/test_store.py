@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.format import read_checkpoint
 from kvstore.dist.store import DistStore
 from kvstore.errors import (
     ArrayError,
@@ -25,7 +26,6 @@ from kvstore.errors import (
     PeerLeftError,
 )
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer, OptimizerParams
-from kvstore.values.checkpoint import read_checkpoint
 
 MakeJob = Callable[..., Any]
 

@@ -10,9 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.errors import CheckpointError, ConfigError, ParameterError
-from kvstore.values.progress import check_user_state
-from kvstore.values.snapshot import (
+from kvstore.checkpoint.periodic import (
     HeldChunk,
     Snapshot,
     jobs_resumed,
@@ -22,6 +20,8 @@ from kvstore.values.snapshot import (
     resumed,
     write_part,
 )
+from kvstore.errors import CheckpointError, ConfigError, ParameterError
+from kvstore.values.progress import check_user_state
 from kvstore.values.state import Arrays
 
 OPTIMIZER = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.9}}

@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.terms import Key
-from kvstore.values.checkpoint import Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.values.progress import UserState, check_user_state
 from kvstore.values.state import Arrays, joined
 

@@ -15,11 +15,11 @@ from typing import Any, TypeAlias
 
 import msgspec
 
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, ParameterError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer
 from kvstore.terms import Key
-from kvstore.values.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 from kvstore.values.dtypes import DType, NDArray, accumulator, is_float
 from kvstore.values.keys import keys_of
 from kvstore.values.state import MASTER, OPTIMIZER, VALUE, below, prefixed

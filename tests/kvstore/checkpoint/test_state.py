@@ -11,9 +11,8 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.compression.encoder import KeyEncoder
-from kvstore.errors import CheckpointError, ConfigError
-from kvstore.optimizer.saved import (
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
+from kvstore.checkpoint.state import (
     Extent,
     filled_encoder,
     load_state,
@@ -21,9 +20,10 @@ from kvstore.optimizer.saved import (
     optimizer_part,
     save_state,
 )
+from kvstore.compression.encoder import KeyEncoder
+from kvstore.errors import CheckpointError, ConfigError
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, spec_to_json
 from kvstore.terms import Key
-from kvstore.values.checkpoint import Checkpoint, read_checkpoint, write_checkpoint
 
 MakeJob = Callable[..., Any]
 F4 = np.dtype(np.float32)

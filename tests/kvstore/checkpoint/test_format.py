@@ -14,10 +14,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from kvstore.errors import ArrayError, CheckpointError
-from kvstore.terms import Key
-from kvstore.values import checkpoint as module
-from kvstore.values.checkpoint import (
+from kvstore.checkpoint import format as module
+from kvstore.checkpoint.format import (
     DIGEST,
     DIGEST_BYTES,
     TYPES,
@@ -28,6 +26,8 @@ from kvstore.values.checkpoint import (
     read_header,
     write_checkpoint,
 )
+from kvstore.errors import ArrayError, CheckpointError
+from kvstore.terms import Key
 
 KEYS: list[Key] = [
     "3",
@@ -95,7 +95,7 @@ def test_who_writes_with_pauses_writes_the_same_and_stops_pausing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr("kvstore.values.checkpoint.in_a_hurry.wait", pauses.append)
+    monkeypatch.setattr("kvstore.checkpoint.format.in_a_hurry.wait", pauses.append)
     write_checkpoint(tmp_path / "slowly", small(), pause_budget=1e-6)
     assert sum(pauses) == pytest.approx(1e-6)
     write_checkpoint(tmp_path / "fast", small())
