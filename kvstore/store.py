@@ -68,6 +68,12 @@ class BaseStore(ABC):
         """This worker's number, 0 to num_workers - 1."""
 
     _local_rank: int | None = 0
+    _average = False
+
+    @property
+    def average(self) -> bool:
+        """Whether sums are divided by the number of contributing workers; given to `create`."""
+        return self._average
 
     @property
     def local_rank(self) -> int:
@@ -203,15 +209,9 @@ class BaseStore(ABC):
 class KVStore(BaseStore):
     """A key-value store for data-parallel training: workers push gradients and pull values."""
 
-    _average = False
     _on_change: Callable[[tuple[int, ...]], object] | None = None
     _extrapolated: frozenset[Key] = frozenset()
     _user_state: Mapping[str, int | float | str] = MappingProxyType({})
-
-    @property
-    def average(self) -> bool:
-        """Whether sums are divided by the number of contributing workers; given to `create`."""
-        return self._average
 
     def _restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by those of the snapshot."""

@@ -1,0 +1,111 @@
+"""Extend the record of public names, which `tests/kvstore/old_files/test_public_names.py` checks.
+
+    python scripts/tools/public_names.py
+
+Run it before each release, with PyTorch installed, and commit the result. It only adds lines. A function or class gets
+a line for each signature that it has had, in which `name=` is an optional parameter.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import re
+from collections.abc import Iterator
+from inspect import Parameter
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+import kvstore
+from kvstore.compression import registry
+from kvstore.config import ENVIRONMENT
+from kvstore.gossip.settings import GossipSettings
+from kvstore.optimizer import spec
+from kvstore.server.cli import cli
+
+RECORD = Path(__file__).resolve().parents[2] / "tests" / "kvstore" / "old_files" / "public_names.txt"
+MODULES = {
+    "kvstore": (), "kvstore.optimizer": (), "kvstore.gossip.store": ("GossipStore",),
+    "kvstore.compression.codec": ("Codec", "Context", "FusedFeedback", "Params", "Payload", "parameter_error"),
+    "kvstore.compression.payloads": ("payload_bytes", "payload_error", "payload_integer", "payload_number"),
+    "kvstore.compression.registry": ("register",),
+    **{f"kvstore.bindings.{name}": () for name in ("flat", "huggingface", "jax", "mxnet_like", "ray", "torch")},
+}  # fmt: skip
+"""The public names of each module. () stands for its `__all__`, or else all that it defines."""
+NOT_CALLED_BY_USERS = ("GossipStore", "Handle", "KVStoreBackend")
+"""Only the stores and Ray make these, so their constructors are not public."""
+
+
+def parameters_of(thing: Any) -> list[str] | None:
+    """Return parameters such as ['key', 'out=', '*', 'loss=', '**'], or None if `thing` has no signature."""
+    try:
+        parameters = inspect.signature(thing).parameters.values()
+    except (TypeError, ValueError):
+        return None
+    words: list[str] = []
+    for one in parameters:
+        if one.kind is Parameter.KEYWORD_ONLY and not {"*", "*args"} & {*words}:
+            words.append("*")
+        if one.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
+            words.append("*args" if one.kind is Parameter.VAR_POSITIONAL else "**")
+        elif one.name != "self":
+            words.append(one.name if one.default is Parameter.empty else f"{one.name}=")
+    return words
+
+
+def python_lines(path: str, thing: Any) -> Iterator[str]:
+    """Yield the line of an object, and those of the members that this package gives it."""
+    words = None if path.endswith(NOT_CALLED_BY_USERS) else parameters_of(thing)
+    yield f"python {path}" + ("" if words is None else f"({', '.join(words)})")
+    owners: list[Any] = [thing] if isinstance(thing, SimpleNamespace) else []
+    if inspect.isclass(thing):
+        owners = [base for base in thing.__mro__ if base.__module__.startswith("kvstore")]
+    for name in {name for owner in owners for name in vars(owner) if not name.startswith("_")}:
+        member = getattr(thing, name)
+        if not (inspect.isclass(thing) and inspect.isclass(member)):
+            yield from python_lines(f"{path}.{name}", member)
+
+
+def module_lines(name: str) -> Iterator[str]:
+    module = importlib.import_module(name)
+    defined = [
+        key
+        for key, value in vars(module).items()
+        if not key.startswith("_") and (getattr(value, "__module__", "") == name or isinstance(value, SimpleNamespace))
+    ]
+    for member in MODULES[name] or getattr(module, "__all__", defined):
+        yield from python_lines(f"{name}:{member}", getattr(module, member))
+
+
+def other_lines() -> Iterator[str]:
+    """Yield stores, commands, flags, the parameters of codecs and optimizers, variables, and C functions."""
+    yield from (f"store {name}" for name in (*kvstore.STORES, *kvstore.ALIASES))
+    for name, command in {"kvstore-server": cli, **cli.commands}.items():
+        flags = [flag for option in command.params for flag in option.opts + option.secondary_opts if flag[0] == "-"]
+        yield from (f"command {name} {flag}".strip() for flag in ("", *flags))
+    settings: dict[str, Any] = {"gossip": GossipSettings}
+    settings |= {f"codec {name}": registry.codec_class(name).params_type for name in registry.known_names()}
+    settings |= {f"optimizer {name}": spec.find_optimizer(name).Params for name in spec.OPTIMIZERS}
+    for owner, struct in settings.items():
+        yield from (f"{owner} {field.encode_name}" for field in msgspec.structs.fields(struct))
+    yield from (f"entry-points {group}" for group in (registry.ENTRY_POINTS, spec.ENTRY_POINT_GROUP))
+    package = Path(kvstore.__file__).parent
+    source = "".join(path.read_text() for folder in ("", "*/") for path in package.glob(f"{folder}**/*.py"))
+    variables = {*ENVIRONMENT.values(), *re.findall(r'"((?:KVSTORE|DMLC|MXNET)_[A-Z_]*[A-Z])"', source)}
+    yield from (f"variable {name}" for name in variables)
+    header = (package / "bindings" / "c_api" / "kvstore.h").read_text()
+    yield from (f"c {name}" for name in re.findall(r"^\w[\w *]*?(\w+)\(", header, re.MULTILINE))
+
+
+def main() -> None:
+    before = set(RECORD.read_text().splitlines())
+    lines = before | {*other_lines(), *(line for name in MODULES for line in module_lines(name))}
+    RECORD.write_text("".join(f"{line}\n" for line in sorted(lines)))
+    print(f"{len(lines) - len(before)} lines added to {RECORD}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,86 @@
+"""No public name of any release disappears, and no call of it stops being valid.
+
+To rename something, add the new name and keep the old one. `python scripts/tools/public_names.py` extends the record.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import re
+import sys
+from functools import reduce
+from itertools import takewhile
+from unittest.mock import Mock
+
+import pytest
+
+from scripts.tools.public_names import RECORD, other_lines, parameters_of
+
+LINES = RECORD.read_text().splitlines()
+PYTHON = [line for line in LINES if line.startswith("python ")]
+NEED_TORCH = ("python kvstore.bindings.torch", "python kvstore.bindings.huggingface")
+
+
+def accepts(now, then):
+    """Is every call that suits the parameters `then` valid for the parameters `now`?"""
+
+    def positional(words):
+        return [word.rstrip("=") for word in takewhile(lambda word: word[0] != "*", words)]
+
+    in_place = positional(now)[: len(positional(then))] == positional(then)
+    kept = all(word in now or f"{word}=" in now or (word[0] != "*" and "**" in now) for word in then if word != "*")
+    return in_place and kept and all(word in then for word in now if word.isidentifier())
+
+
+def broken(line):
+    module, path, words = re.fullmatch(r"python (.+):([\w.]+)(?:\((.*)\))?", line).groups()
+    try:
+        thing = reduce(getattr, path.split("."), importlib.import_module(module))
+    except (ImportError, AttributeError):
+        return True
+    return words is not None and not accepts(parameters_of(thing), words.split(", ") if words else [])
+
+
+def import_with_stand_ins(monkeypatch, binding, framework):
+    """Import a binding for one test without its framework, whose import would take seconds."""
+    bases = {
+        name: type(name, (), {"has_replica_groups": 0}) for name in ("Backend", "BackendConfig", "TrainerCallback")
+    }
+    spec = importlib.util.find_spec(f"kvstore.bindings.{binding}")
+    for name in re.findall(rf"(?:from|import) ({framework}[\w.]*)", spec.loader.get_source(spec.name)):
+        monkeypatch.setitem(sys.modules, name, Mock(**bases))
+    monkeypatch.setitem(sys.modules, spec.name, importlib.util.module_from_spec(spec))
+    spec.loader.exec_module(sys.modules[spec.name])
+
+
+def test_python_names_and_signatures(monkeypatch):
+    import_with_stand_ins(monkeypatch, "ray", "ray")
+    assert [line for line in PYTHON if not line.startswith(NEED_TORCH) and broken(line)] == []
+
+
+def test_names_and_signatures_of_the_torch_bindings(monkeypatch):
+    pytest.importorskip("torch")
+    import_with_stand_ins(monkeypatch, "huggingface", "transformers")
+    assert [line for line in PYTHON if line.startswith(NEED_TORCH) and broken(line)] == []
+
+
+def test_commands_flags_parameters_and_variables():
+    assert sorted({*LINES} - {*PYTHON} - {*other_lines()}) == []
+
+
+@pytest.mark.parametrize(
+    ("now", "valid"),
+    [
+        ("a b= * c=", True), ("a= b= d= c=", True), ("a b= **", True),
+        ("a * b= c=", False), ("b= a= * c=", False), ("a b * c=", False), ("a b=", False), ("a b= * c= d", False),
+    ],
+)  # fmt: skip
+def test_changes_of_a_signature_are_judged(now, valid):
+    assert accepts(now.split(), ["a", "b=", "*", "c="]) == valid
+
+
+def test_a_missing_name_is_noticed():
+    assert all(
+        map(broken, ["python kvstore:KVStore.gone", "python kvstore.gone:create", "python kvstore:create(gone)"])
+    )
