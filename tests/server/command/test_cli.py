@@ -251,7 +251,7 @@ def test_the_version_is_told() -> None:
 
 
 def test_every_command_has_help() -> None:
-    assert sorted(cli.commands) == [
+    assert sorted(name for name, command in cli.commands.items() if not command.hidden) == [
         *("bench-codec", "check", "codecs", "join", "launch", "plan", "scheduler", "server", "simulate-gossip"),
         "status",
     ]
