@@ -132,6 +132,7 @@ class Edits:
 
     def end_window(self) -> list[str]:
         """Begin the next window of steps. Return the parameters that no optimizer moved in this one."""
+        self._resumed = {}
         self._tracks = {name: track for name, track in self._tracks.items() if name in self._parameters.tensors}
         sizes = norms([track.window for track in self._tracks.values()])
         for track in self._tracks.values():

@@ -312,6 +312,8 @@ class LocalSteps:
         steps = self._pace.after(self.steps)
         begin, end = [], []
         for fragment in self._fragments:
+            if not fragment.keys and not (self._balance and fragment is self._fragments[0]):
+                continue  # `rebind` has removed its arrays
             # A fragment's rounds begin at `shift` plus multiples of `every`. With `balance` a step may jump past one.
             rounds, age = divmod(steps - fragment.shift, self.every)
             if begins := rounds > (self.steps - fragment.shift) // self.every:

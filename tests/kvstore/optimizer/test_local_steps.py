@@ -399,3 +399,18 @@ def test_a_jump_without_set_weights_is_warned_of(at, caplog):
         weights["w"] += 1000 if step == at else 1
         local.step(weights)
     assert caplog.text.count("call set_weights") == (at is not None)
+
+
+def test_rebind_with_a_round_in_flight_and_a_fragment_left_empty(make_job):
+    def train(store):
+        weights = {name: np.zeros(2, "f4") for name in "abc"}
+        local = kvstore.LocalSteps(store, weights, 6, compression_params=None, delay=2, fragments=3)
+        for step in range(1, 25):
+            if step == 8:
+                weights = local.rebind({"a": weights["a"], "new": np.full(3, 100.0 + store.rank)})
+            for array in weights.values():
+                array += 2 * store.rank * (step <= 12)
+            local.step(weights)
+        return {name: array.tolist() for name, array in weights.items()}
+
+    assert make_job(2, 1).parallel(train) == [{"a": [12.0] * 2, "new": [105.0] * 3}] * 2
