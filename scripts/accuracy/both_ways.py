@@ -1,4 +1,4 @@
-"""Trains with raw gradients and with `{'type': 'auto'}`, and shows the difference: two bits each way, four with Adam.
+"""Trains with raw gradients and with `{'type': 'auto'}`, and shows the difference.
 
     python scripts/accuracy/both_ways.py                              # 4 workers, 1 server; every task and method
     python scripts/accuracy/both_ways.py --task digits --method Adam --seeds 1
@@ -79,7 +79,7 @@ def images(name: str, seed: int, square: bool = False) -> tuple[Examples, Exampl
     train, test = (torch.from_numpy(part) - 0.3 for part in found.scaled())
     if square:
         train, test = (part.reshape(-1, 28, 28) for part in (train, test))
-    labels = (torch.from_numpy(part).long() for part in (found.train_labels, found.test_labels))
+    labels = (torch.tensor(part).long() for part in (found.train_labels, found.test_labels))
     return (train, next(labels)), (test, next(labels))
 
 

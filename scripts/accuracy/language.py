@@ -66,7 +66,7 @@ def language_task(name: str) -> LanguageTask:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     torch.set_flush_denormal(True)  # softmax tails are denormal, and slow down the CPU severalfold
-    return {"scratch": _scratch, "fine-tune": _fine_tune}[name](_bible())
+    return {"scratch": _scratch, "fine-tune": _fine_tune}[name](bible())
 
 
 def _scratch(text: str) -> LanguageTask:
@@ -87,7 +87,7 @@ def _fine_tune(text: str) -> LanguageTask:
     return LanguageTask(make, train, held_out, batch=1, rate=2e-4)
 
 
-def _bible() -> str:
+def bible() -> str:
     if not shutil.which("bible"):
         raise SystemExit("the language tasks need the program `bible`: apt install bible-kjv")
     verses = subprocess.run(["bible", "-f", "gen1:1-rev22:21"], capture_output=True, text=True, check=True).stdout

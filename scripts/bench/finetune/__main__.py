@@ -30,9 +30,9 @@ from scripts.bench.finetune.results import PLOT, RESULTS, SYSTEMS, Results, Sett
 
 
 def read_text(file: TextIO | None) -> str:
-    from scripts.accuracy.language import _bible
+    from scripts.accuracy.language import bible
 
-    return file.read() if file else _bible()
+    return file.read() if file else bible()
 
 
 def saved_results(folder: Path) -> Results:
