@@ -99,7 +99,7 @@ def _flatten(kv: KVStore, tree: Any, prefix: str) -> tuple[list[str], list[Any],
     if kv.replaces:
         raise ConfigError(
             f"rank {kv.rank} takes the place of a lost worker, but the model is on the workers, who do not hand it "
-            "over: use kvstore.LocalSteps, or launch without --restarts"
+            "over: use kvstore.LocalSteps, or launch without --max-restarts"
         )
     paths, form = jax.tree_util.tree_flatten_with_path(tree)
     if any(isinstance(leaf, jax.core.Tracer) for _, leaf in paths):

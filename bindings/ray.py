@@ -31,7 +31,7 @@ from typing import Any
 
 from kvstore.errors import JoinError
 from kvstore.launchers.machine import this_machine
-from kvstore.launchers.services import Services
+from kvstore.launchers.ray import Services
 
 try:
     import ray

@@ -15,5 +15,10 @@
 
 export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
 
-# Each task is a worker; kvstore.create('dist_sync') starts the rest. When a worker fails, all end.
-srun --kill-on-bad-exit=1 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" python "$@"
+# Each task is a worker; kvstore.create('dist_sync') starts the rest. When a worker or a server fails, all end.
+# If KVSTORE_CHECKPOINT_DIR names a shared directory, the next attempt resumes from it.
+for attempt in 1 ${KVSTORE_CHECKPOINT_DIR:+2 3 4}; do
+    srun --kill-on-bad-exit=1 --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" python "$@" && exit 0
+    code=$?
+done
+exit "$code"

@@ -175,7 +175,7 @@ def _job(settings: dict[str, Any], required: tuple[str, ...]) -> Iterator[Config
     """Yield the settings for joining the job. If they name no scheduler, set the job up under torchrun or Slurm."""
     with contextlib.ExitStack() as stack:
         if not (settings.get("root_uri") or os.environ.get(ENVIRONMENT["root_uri"])):
-            from kvstore.launchers.beside import launched_job
+            from kvstore.launchers.startup import launched_job
 
             stack.enter_context(launched_job(settings, gossip=required == REQUIRED_FOR_GOSSIP))
         config = read_config(None, required, **settings)

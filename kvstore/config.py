@@ -74,9 +74,14 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     on_stale: beyond that bound a worker waits (`block`), or its push is dropped (`drop`) or made smaller (`scale`).
     smoothness: the Lipschitz constant L of the loss's gradient, for the check of the learning rate.
     rate_limit: MB/s that a worker sends at most, and receives.
-    snapshot_dir, snapshot_every: where servers write snapshots, '' for none, and after how many rounds; 0 for one every
-        2 to 30 seconds, the sooner the smaller the model is.
-    resume: from which snapshot workers go on: `launch --resume` sets it.
+    snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for one
+        every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
+        checkpoint.
+    resume: a checkpoint directory that the job must resume from. The supervisor replaces it by the checkpoint it chose.
+    max_restarts: how many failures the supervisor recovers from. Default: 0, torchrun's `--max-restarts`, 10 on Ray.
+    dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
+    imports: modules that servers import, separated by commas, to register optimizers and codecs.
+    remote_workers: how many workers of `kvstore-server launch` join from other machines.
     trace: a file that gets all that servers and workers do in each round; see `kvstore.machines.trace`.
     progress: how a worker shows a long transfer: bar, log, off, or auto for a bar on a terminal and else log lines.
     log: the least level that is written: debug, info, warning, error or critical.
@@ -116,6 +121,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_dir: str = ""
     snapshot_every: Annotated[int, msgspec.Meta(ge=0)] = 0
     resume: str = ""
+    max_restarts: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    dashboard: int | str = ""
+    imports: str = ""
+    remote_workers: Annotated[int, msgspec.Meta(ge=0)] = 0
     trace: str = ""
     progress: ProgressMode = ProgressMode.AUTO
     log: str = "warning"
@@ -124,6 +133,16 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         """All settings but the secret, which must not get into logs."""
         shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name != "secret")
         return f"Config({', '.join(shown)})"
+
+    @property
+    def modules(self) -> tuple[str, ...]:
+        """The names in `imports`."""
+        return tuple(self.imports.replace(",", " ").split())
+
+    @property
+    def dashboard_port(self) -> int | None:
+        """0 for any free port, None for no dashboard."""
+        return None if self.dashboard == "off" else int(self.dashboard or 0)
 
     @property
     def limits(self) -> Limits:
@@ -144,8 +163,14 @@ _OF_MXNET = {
     "num_workers": "DMLC_NUM_WORKER", "num_servers": "DMLC_NUM_SERVER", "interface": "DMLC_INTERFACE",
     "node_host": "DMLC_NODE_HOST", "worker_id": "DMLC_WORKER_ID", "server_id": "DMLC_SERVER_ID",
 }  # fmt: skip
-ENVIRONMENT = {name: _OF_MXNET.get(name, f"KVSTORE_{name.upper()}") for name in Config.__struct_fields__}
+KEYWORDS = {"checkpoint_dir": "snapshot_dir", "checkpoint_every": "snapshot_every"}
+"""Documented keywords of settings whose fields have an older name, which is accepted too."""
+_NAMED = {**_OF_MXNET, **{field: f"KVSTORE_{name.upper()}" for name, field in KEYWORDS.items()}}
+_NAMED["imports"] = "KVSTORE_IMPORT"  # as the flag
+ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Config.__struct_fields__}
 """The variable of each setting."""
+OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVSTORE_SNAPSHOT_EVERY"}
+"""Aliases, which count where the variable in `ENVIRONMENT` is not set."""
 VARIABLES_ELSEWHERE = ("KVSTORE_KERNELS", "KVSTORE_TOKEN")
 """Variables that are no settings of a job."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
@@ -156,7 +181,7 @@ REQUIRED_FOR_GOSSIP = REQUIRED[:3]
 
 def environment_of(**settings: object) -> dict[str, str]:
     """Return the variables that give these settings to another process; None means not given."""
-    chosen = {name: value for name, value in settings.items() if value is not None}
+    chosen = {KEYWORDS.get(name, name): value for name, value in settings.items() if value is not None}
     return {ENVIRONMENT[name]: str(int(value) if isinstance(value, bool) else value) for name, value in chosen.items()}
 
 
@@ -172,9 +197,11 @@ def read_config(
     environment = os.environ if environment is None else environment
     _warn_of_unknown(environment)
     values: dict[str, object] = {
-        name: environment[variable] for name, variable in ENVIRONMENT.items() if environment.get(variable)
+        name: environment[variable]
+        for name, variable in (*OLD_VARIABLES.items(), *ENVIRONMENT.items())
+        if environment.get(variable)
     }
-    values.update((name, value) for name, value in settings.items() if value is not None)
+    values.update((KEYWORDS.get(name, name), value) for name, value in settings.items() if value is not None)
     missing = [name for name in required if name not in values]
     if missing:
         listed = "\n".join(f"  {ENVIRONMENT[name]}  (or keyword {name}=)" for name in missing)
@@ -195,7 +222,11 @@ def _warn_of_unknown(environment: Mapping[str, str]) -> None:
         return
     known = (*ENVIRONMENT.values(), *VARIABLES_ELSEWHERE)
     for name in environment:
-        if name.startswith("KVSTORE_") and name not in known and not name.startswith(GOSSIP_PREFIX):
+        if (
+            name.startswith("KVSTORE_")
+            and name not in (*known, *OLD_VARIABLES.values())
+            and not name.startswith(GOSSIP_PREFIX)
+        ):
             log.warning("%s sets nothing; did you mean %s?", name, nearest_first(name, known)[0])
 
 
@@ -217,6 +248,9 @@ def _check(config: Config, gossip: bool) -> None:
     if config.staleness == 0 and config.on_stale is OnStale.SCALE:
         allowed = "1 or more with KVSTORE_ON_STALE=scale: with 0 every late push would be multiplied by 0"
         raise refused("staleness", allowed)
+    port = str(config.dashboard)
+    if port not in ("", "off") and not (port.isdecimal() and int(port) < 1 << 16):
+        raise refused("dashboard", "a port from 0 to 65535, or off")
     if config.dead_after < 2 * config.heartbeat:
         raise refused("dead_after", f"at least twice KVSTORE_HEARTBEAT, {2 * config.heartbeat}")
 

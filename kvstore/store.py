@@ -228,7 +228,7 @@ class KVStore(BaseStore):
         """What a job needs beside `round` to go on after everything died, such as `{"epoch": 3}`.
 
         Set it between two steps, alike on all ranks. It is kept with each snapshot (`kvstore-server launch
-        --snapshot-dir`), and after `launch --resume` every rank reads here what it was then. At first it is empty. A
+        --checkpoint-dir`), and after `launch --resume` every rank reads here what it was then. At first it is empty. A
         worker that `replaces` a lost one finds what the last snapshot has; `round` says where the training is.
 
         Names to numbers and texts, at most 4096 bytes as JSON; anything else is a ParameterError.

@@ -1,4 +1,4 @@
-"""The command `kvstore-server`: reads options, makes a Config or a Plan, calls one function.
+"""The command `kvstore-server`, also named `gradkv`: reads options and calls one function.
 
 Exit codes: 0 well, 1 something failed, 2 wrong options or settings, 128 + n ended by signal n; `launch` passes on the
 code of the first process that failed. Imports that take time stand in the commands, so that help appears at once.
@@ -6,24 +6,22 @@ code of the first process that failed. Imports that take time stand in the comma
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import logging
 import os
 import re
-import secrets
 import shutil
 import sys
-from dataclasses import replace
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
 
 from kvstore import __version__
-from kvstore.config import ENVIRONMENT, LEVELS, REQUIRED, REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
+from kvstore.config import ENVIRONMENT, LEVELS, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config
 from kvstore.errors import ConfigError, KVStoreError
-from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, set_up_log, together
+from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, F, set_up_log, together
 from kvstore.server.tables import remark
 from kvstore.terms import Role
 
@@ -59,6 +57,19 @@ class Commands(click.Group):
         ctx.exit(code)
 
 
+def _renamed(name: str, old: str, **attributes: Any) -> Callable[[F], F]:
+    """Return the option `name` with `old` as a hidden alias."""
+
+    def keep(context: click.Context, option: click.Parameter, value: str | None) -> None:
+        context.meta[old] = value
+
+    def choose(context: click.Context, option: click.Parameter, value: str | None) -> str | None:
+        return context.meta.get(old) if value is None else value
+
+    alias = click.option(old, hidden=True, is_eager=True, expose_value=False, callback=keep)
+    return together(click.option(name, callback=choose, **attributes), alias)
+
+
 # Options carry the names of Config's fields; None leaves a setting to the environment. Config checks the values.
 _MEMBER = together(
     click.option("-n", "--workers", "num_workers", metavar="N", help="Workers in the job [DMLC_NUM_WORKER]."),
@@ -69,10 +80,10 @@ _MEMBER = together(
 )
 _TUNING = together(
     click.option(
-        "--insecure", is_flag=True, default=None, help="Let everybody in, without a secret [KVSTORE_INSECURE]."
+        "--insecure", is_flag=True, default=None, help="Accept connections without a secret [KVSTORE_INSECURE]."
     ),
-    click.option("--transport", metavar="auto|tcp|ipc", help="Between processes of one host [KVSTORE_TRANSPORT]."),
-    click.option("--timeout", metavar="SECONDS", help="Deadline of every operation [KVSTORE_TIMEOUT]."),
+    click.option("--transport", metavar="auto|tcp|ipc", help="Transport within one host [KVSTORE_TRANSPORT]."),
+    click.option("--timeout", metavar="SECONDS", help="Timeout of every operation [KVSTORE_TIMEOUT]."),
     click.option("--log", metavar="LEVEL", help=f"{', '.join(LEVELS)} [KVSTORE_LOG]."),
 )
 _GPUS = click.option(
@@ -111,29 +122,22 @@ def cli(ctx: click.Context) -> int:
     return _run_scheduler(read_config(required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED))
 
 
-def _port_or_off(context: click.Context, option: click.Parameter, value: str) -> int | None:
-    if value != "off" and not (value.isdecimal() and int(value) < 1 << 16):
-        raise click.BadParameter(f"{value!r} is neither a port, 0 to 65535, nor off")
-    return None if value == "off" else int(value)
-
-
 @cli.command()
 @_MEMBER
-@click.option("--port", metavar="PORT", help="The same as --root-port: where this scheduler listens; 0 for any.")
+@click.option("--port", metavar="PORT", help="Port to listen on, 0 for any; the same as --root-port.")
 @_TUNING
 @click.option("--gossip", is_flag=True, help="Coordinate the workers of a gossip job, which has no servers.")
 @click.option(
     "--journal", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
-    help="With --gossip: keep here what a scheduler started again needs to go on with the job.",
+    help="With --gossip: the file from which a restarted scheduler resumes the job.",
 )  # fmt: skip
-@click.option(
-    "--page", default="off", metavar="PORT|off", callback=_port_or_off, help="Show the job at this port of 127.0.0.1."
-)
+@_renamed(
+    "--dashboard", "--page", metavar="PORT|off",
+    help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
+)  # fmt: skip
 @click.option("--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening.")
-def scheduler(
-    port: str | None, gossip: bool, journal: Path | None, page: int | None, ready_fd: int | None, **settings: Any
-) -> int:
-    """Run the scheduler, which brings a job together."""
+def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: int | None, **settings: Any) -> int:
+    """Run the scheduler, which tracks the members of a job."""
     settings["root_port"] = settings["root_port"] or port
     settings["root_uri"] = settings["root_uri"] or os.environ.get("DMLC_PS_ROOT_URI") or "127.0.0.1"
     if gossip:
@@ -141,7 +145,7 @@ def scheduler(
     elif journal is not None:
         raise ConfigError("--journal is for gossip jobs: give --gossip too")
     config = read_config(role=Role.SCHEDULER, required=REQUIRED_FOR_GOSSIP if gossip else REQUIRED, **settings)
-    return _run_scheduler(config, ready_fd, journal, page)
+    return _run_scheduler(config, ready_fd, journal)
 
 
 @cli.command()
@@ -155,18 +159,16 @@ def server(imports: tuple[str, ...], **settings: Any) -> int:
 
 
 @cli.command(context_settings=BEFORE_COMMAND)
-@click.option("-n", "--workers", type=int, required=True, help="How many workers run COMMAND.")
-@click.option(
-    "--elsewhere", type=click.IntRange(0), default=0, metavar="N",
-    help="How many of them are started on other machines, by the command `join` that is printed.",
+@click.option("-n", "--workers", type=int, required=True, help="Number of workers that run COMMAND.")
+@_renamed(
+    "--remote-workers", "--elsewhere", metavar="N",
+    help="Number of these workers that join from other machines, with the printed command [KVSTORE_REMOTE_WORKERS].",
 )  # fmt: skip
 @_GPUS
-@click.option("-s", "--servers", type=int, help="How many servers  [default: 1; a gossip job has none]")
-@click.option("--gossip", is_flag=True, help="The workers exchange models with each other: create('dist_gossip').")
-@click.option(
-    "--host", help="Address of this machine the job uses  [default: 127.0.0.1, with --elsewhere the outward one]"
-)
-@click.option("--port", type=PORT, default=0, help="Of the scheduler; --elsewhere takes the next too  [default: any]")
+@click.option("-s", "--servers", type=int, help="Number of servers.  [default: 1; a gossip job has none]")
+@click.option("--gossip", is_flag=True, help="Workers exchange models with each other: create('dist_gossip').")
+@click.option("--host", help="Address of this machine.  [default: 127.0.0.1; with remote workers, the external one]")
+@click.option("--port", type=PORT, default=0, help="Scheduler port; remote workers use the next too.  [default: any]")
 @click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE].")
 @_TUNING
 @IMPORTS
@@ -175,82 +177,52 @@ def server(imports: tuple[str, ...], **settings: Any) -> int:
 @click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Variable for servers only.")
 @click.option(
     "--grace", type=click.FloatRange(0), metavar="SECONDS",
-    help="What the others get to save and end after one failed or a signal came  [default: as --timeout]",
+    help="Time that workers get to save and exit after a failure or a signal.  [default: --timeout]",
 )  # fmt: skip
 @click.option(
-    "--min-workers", type=click.IntRange(0), default=0, metavar="N",
-    help="Go on without workers that fail, while at least N are left  [default: the job ends, or 1 with --restarts]",
+    "--min-workers", metavar="N",
+    help="Continue without failed workers while at least N are left [KVSTORE_MIN_WORKERS].  "
+    "[default: a failure ends the job; 1 with --max-restarts]",
+)  # fmt: skip
+@_renamed(
+    "--max-restarts", "--restarts", metavar="N",
+    help="Recover from up to N failures. A failed worker or scheduler is replaced; after a failed server, the job "
+    "restarts from its last checkpoint [KVSTORE_MAX_RESTARTS].",
+)  # fmt: skip
+@_renamed(
+    "--checkpoint-dir", "--snapshot-dir", metavar="DIR",
+    help="Write checkpoints to DIR in the background, and resume from it if it holds one [KVSTORE_CHECKPOINT_DIR].",
+)  # fmt: skip
+@_renamed(
+    "--checkpoint-every", "--snapshot-every", metavar="N",
+    help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 to 30 s, by model size]",
 )  # fmt: skip
 @click.option(
-    "--restarts", type=click.IntRange(0), default=0, metavar="N",
-    help="Replace workers that fail, and the scheduler, N times in all; workers that join late get the values of now. "
-    "When a server dies, the whole job starts again from its last snapshot: one of the N too.",
+    "--resume", metavar="DIR",
+    help="Resume from the last checkpoint in DIR; fail if there is none. New checkpoints go there too, unless "
+    "--checkpoint-dir is given [KVSTORE_RESUME].",
 )  # fmt: skip
-@click.option("--snapshot-dir", metavar="DIR", help="The job writes its state there, while training goes on.")
-@click.option(
-    "--snapshot-every", type=click.IntRange(1), metavar="N",
-    help="Rounds from one snapshot to the next  [default: every 2 to 30 s, by the size of the model]",
+@_renamed(
+    "--dashboard", "--page", metavar="PORT|off",
+    help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: any free port]",
 )  # fmt: skip
-@click.option("--resume", metavar="DIR", help="Go on from the last snapshot in DIR, and write the next ones there.")
-@click.option(
-    "--page", default="0", metavar="PORT|off", callback=_port_or_off,
-    help="Port of 127.0.0.1 where the job shows itself  [default: any free one]",
-)  # fmt: skip
-@click.option("--no-prefix", is_flag=True, help="Do not name the writer of every line of output.")
+@click.option("--no-prefix", is_flag=True, help="Do not prefix lines of output with the name of their process.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def launch(**options: Any) -> int:
     """Run a whole job on this machine.
 
-    It has a scheduler, servers, and workers that run COMMAND:
+    Starts a scheduler, servers, and workers that run COMMAND:
 
     \b
     kvstore-server launch -n 4 -s 2 -- python train.py
 
-    Ends with the exit code of the first process that failed; leaves nothing running. With --min-workers or --restarts,
-    and in a gossip job, the others go on without workers that failed. A worker that fails on another machine counts
-    only if a process here fails for lack of it, or if no worker ends well.
+    Exits with the code of the first process that failed, and leaves nothing running. With --min-workers or
+    --max-restarts, and in a gossip job, training continues without failed workers. The failure of a remote worker
+    counts only if it makes a local process fail, or if no worker succeeds.
     """
-    from kvstore.network.addresses import outward_host
-    from kvstore.server.launch.gpus import Gpus, find_gpus
-    from kvstore.server.launch.launcher import launch as run
-    from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, variables
-    from kvstore.server.observe.web import LOOPBACK, Address
+    from kvstore.server.launch.launch import launch as run
 
-    chosen = {name: options[name] for name in ("interface", "insecure", "transport", "timeout", "log")}
-    env = {**environment_of(**chosen), **variables(options["env"], os.environ)}
-    environment = {name: value for name, value in {**os.environ, **env}.items() if name not in SET_BY_LAUNCHER}
-    config = read_config(environment, required=())  # wrong settings are told before anything runs
-    set_up_log(config)
-    elsewhere = options["elsewhere"]
-    if elsewhere and not (config.secret or config.insecure):
-        env[ENVIRONMENT["secret"]] = secrets.token_urlsafe(16)
-    plan = Plan(
-        command=options["command"], workers=options["workers"], gossip=options["gossip"], elsewhere=elsewhere,
-        min_workers=options["min_workers"], restarts=options["restarts"],
-        servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],
-        host=options["host"] or (outward_host(config) if elsewhere else LOOPBACK),
-        port=options["port"], imports=options["imports"], env=env,
-        worker_env=variables(options["worker_env"], os.environ),
-        server_env=variables(options["server_env"], os.environ),
-        grace=config.timeout if options["grace"] is None else options["grace"],
-        notice=config.dead_after + 2 * config.heartbeat, prefixed=not options["no_prefix"],
-    )  # fmt: skip
-    here, each = plan.workers - elsewhere, options["gpus_per_worker"]
-    gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
-    plan = replace(plan, gpus=gpus)
-    for text in filter(None, (plan.remark(os.environ), gpus.remark(here))):
-        click.echo(remark(text), err=True)
-    with contextlib.ExitStack() as until_the_end:
-        if options["page"] is not None:
-            page = until_the_end.enter_context(Address.at(options["page"]))
-            click.echo(remark(f"watch the job at {page.url}"), err=True)
-            plan = replace(plan, page=page)
-        chosen = {name: options[name] for name in ("snapshot_dir", "snapshot_every", "resume")}
-        if not plan.restarts and set(chosen.values()) == {None}:
-            return run(plan)
-        from kvstore.server.launch.snapshots import run_with_snapshots  # needs NumPy
-
-        return run_with_snapshots(run, plan, *chosen.values())
+    return run(options)
 
 
 @cli.command(context_settings=BEFORE_COMMAND)
@@ -258,10 +230,10 @@ def launch(**options: Any) -> int:
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
-    """Run COMMAND as a worker of a job on another machine.
+    """Run COMMAND as a remote worker of a job.
 
-    `kvstore-server launch --elsewhere N` prints the TOKEN there. With its --restarts, COMMAND is started again when it
-    fails, and when the whole job starts again.
+    `kvstore-server launch --remote-workers N` prints the TOKEN. If that has --max-restarts, COMMAND is restarted when
+    it fails, and when the whole job restarts.
 
     \b
     kvstore-server join TOKEN -- python train.py
@@ -290,7 +262,7 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     port = int(job.pop(LAUNCHER_PORT))
     inherited = {name: value for name, value in os.environ.items() if name not in (*SET_BY_LAUNCHER, TOKEN)}
     environment = {**MALLOC_ENVIRONMENT, **inherited, "DMLC_ROLE": "worker", **job}
-    if re.search(r"kvstore[-.]server (status|check)\b", " ".join(command)):  # a tool takes no worker's place
+    if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)
     from kvstore.server.launch.gpus import find_gpus
     from kvstore.server.launch.join import join as run
@@ -302,9 +274,7 @@ for _command in COMMANDS:
     cli.add_command(_command)
 
 
-def _run_scheduler(
-    config: Config, ready_fd: int | None = None, journal: Path | None = None, page: int | None = None
-) -> int:
+def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | None = None) -> int:
     from kvstore.server.observe.web import HANDED_OVER, Address, Observer
     from kvstore.server.scheduler.run import run_scheduler
 
@@ -319,9 +289,9 @@ def _run_scheduler(
     address = None
     if handed_over := os.environ.get(HANDED_OVER):
         address = Address.inherited(handed_over)
-    elif page is not None:
-        address = Address.at(page)
-        click.echo(f"watch the job at {address.url}")
+    elif config.dashboard != "" and config.dashboard_port is not None:
+        address = Address.at(config.dashboard_port)
+        click.echo(f"dashboard at {address.url}")
     return run_scheduler(config, ready, journal, Observer(address, lambda line: click.echo(line, err=True)))
 
 
@@ -329,7 +299,15 @@ def _run_server(config: Config, imports: tuple[str, ...]) -> int:
     from kvstore.server.shard.node import run_server
 
     set_up_log(config)
-    return run_server(config, imports=imports)
+    if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
+        from kvstore.checkpoint.periodic import complete, parts_in
+
+        if found := complete(parts_in(Path(config.snapshot_dir))):
+            raise ConfigError(
+                f"{config.snapshot_dir} holds a checkpoint of round {found[-1].round}, and a job that is started by "
+                "hand cannot resume: use `kvstore-server launch`, torchrun, srun or Ray, or an empty directory"
+            )
+    return run_server(config, imports=imports or config.modules)
 
 
 def _read_token() -> str:
@@ -344,6 +322,6 @@ def main() -> None:
         pass  # it was closed, as by `<&-`: what is opened next would take its place, and be lost to children
     os.close(descriptor)
     try:
-        cli(prog_name="kvstore-server")
+        cli(prog_name="gradkv" if Path(sys.argv[0]).name == "gradkv" else "kvstore-server")
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)

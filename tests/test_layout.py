@@ -31,7 +31,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "bindings/",
         "compression/batched/",
         "compression/kernels/torch/",
-        "kvstore/launchers/beside.py",
+        "kvstore/launchers/torchrun.py",
         "kvstore/values/arrays.py",
     ),
     "jax": ("bindings/", "kvstore/values/arrays.py"),

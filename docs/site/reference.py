@@ -9,7 +9,7 @@ from typing import Any
 
 from sphinx.application import Sphinx
 
-from kvstore.config import ENVIRONMENT, Config
+from kvstore.config import ENVIRONMENT, KEYWORDS, Config
 
 CODE = re.compile(r"(?<!`)`([^`]+)`(?!`)(?=(\w?))")
 
@@ -34,11 +34,12 @@ def settings() -> str:
     """A table of the variables, defaults and meanings of a job's settings, from the docstring of `Config`."""
     defaults = dict(zip(Config.__struct_fields__, Config.__struct_defaults__, strict=True))
     text = cleandoc(Config.__doc__ or "").partition("\n\n")[2]
+    documented = {field: keyword for keyword, field in KEYWORDS.items()}
     rows = ["{.settings}", "| variable | keyword | default | |", "|---|---|---|---|"]
     for names, meaning in re.findall(r"^(\w+(?:, \w+)*): (.*(?:\n .*)*)", text, re.M):
         fields = names.split(", ")
         variables = "<br>".join(f"`{ENVIRONMENT[field]}`" for field in fields)
-        keywords = "<br>".join(f"`{field}`" for field in fields)
+        keywords = "<br>".join(f"`{documented.get(field, field)}`" for field in fields)
         values = "<br>".join("" if defaults[field] in ("", None) else f"`{defaults[field]}`" for field in fields)
         rows.append(f"| {variables} | {keywords} | {values} | {' '.join(meaning.split())} |")
     return "\n".join(rows)

@@ -466,7 +466,7 @@ class DistStore(KVStore):
         if self.replaces:
             raise NotSupportedError(
                 f"rank {self.rank} took the place of a lost worker, and does not meet the others in save and load: "
-                "launch the job with --snapshot-dir instead", rank=self.rank,
+                "launch the job with --checkpoint-dir instead", rank=self.rank,
             )  # fmt: skip
         check_servers(self._member.gone.values())
         self._calls.flush()

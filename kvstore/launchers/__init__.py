@@ -1,1 +1,1 @@
-"""Jobs whose workers torchrun, Slurm or Ray started, instead of `kvstore-server launch`."""
+"""Adapters from torchrun, Slurm and Ray to the supervisor (`kvstore.server.launch.supervisor`), and what they share."""

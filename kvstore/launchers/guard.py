@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import sys
 import time
@@ -74,14 +75,14 @@ def send(target: int, number: int) -> None:
 class Guard:
     """The launcher's handle on its guard process."""
 
-    def __init__(self, job: str) -> None:
-        """Start it. Raises OSError."""
+    def __init__(self, job: str, *directories: str) -> None:
+        """Start it. If it has to kill the job, it removes the temporary `directories` too. Raises OSError."""
         import subprocess  # which the guard itself can do without
 
         # Without the mark, and in a session of its own, it survives what it guards.
         environment = {name: value for name, value in os.environ.items() if name != MARK}
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", __file__, job], env=environment, start_new_session=True,
+            [sys.executable, "-I", "-S", __file__, job, *directories], env=environment, start_new_session=True,
             stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
         )  # fmt: skip
 
@@ -124,7 +125,7 @@ def _group_lives(group: int) -> bool:
     return True
 
 
-def main(job: str) -> int:
+def main(job: str, *directories: str) -> int:
     """Watch the launcher through standard input; return the exit code."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
@@ -134,8 +135,10 @@ def main(job: str) -> int:
             return 0
         groups.append(int(line))
     end(job, groups, patience=0.0)
+    for directory in directories:
+        shutil.rmtree(directory, ignore_errors=True)
     return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main(*sys.argv[1:]))

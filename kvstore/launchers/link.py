@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
+
 from kvstore.config import Config
 from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import AskStatus, Exited, Status
@@ -18,11 +20,14 @@ class SchedulerLink:
     last_status: Status | None = None
     """The status that the scheduler sent at the end of its job, once `tell` or `ask` has received it."""
 
-    def __init__(self, endpoint: str, job: str, config: Config) -> None:
-        """`endpoint`: as the scheduler told it. `config`: the settings of that job."""
+    def __init__(self, endpoint: str, job: str, config: Config, first: bool = True) -> None:
+        """`endpoint`: as the scheduler told it. `config`: the settings of that job.
+
+        `first`: this supervisor runs the scheduler. Those of other machines need node ids of their own.
+        """
         from kvstore.network.zmq import ZmqTransport
 
-        self._transport, self._wire = ZmqTransport(config, STARTER), Wire(job)
+        self._transport, self._wire = ZmqTransport(config, STARTER if first else secrets.token_hex(8)), Wire(job)
         self._transport.connect(SCHEDULER, endpoint)
 
     def tell(self, message: Exited) -> None:

@@ -1,19 +1,21 @@
-"""Where a worker stands in a job that torchrun or Slurm started, as their variables tell it. Pure."""
+"""Where a worker is in a job that another launcher started, and what adapters have to tell about such a job."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
-from typing import NamedTuple
+import socket
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from kvstore.errors import ConfigError
+from kvstore.config import Config
+from kvstore.errors import ConfigError, JoinError
+from kvstore.network.addresses import is_loopback, outward_host, resolve
 
-_OF_TORCHRUN = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
-_OF_SRUN = (
-    *("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_STEP_NUM_NODES"),
-    "SLURM_STEP_NODELIST",
-)
-"""The same facts in the same order. `sbatch` sets some of them too, but only `srun` sets SLURM_STEP_*."""
+Job: TypeAlias = dict[str, Any]
+"""The settings that all processes of a job share, by the names of `Config`."""
+SHARED = ("root_uri", "root_port", "job", "secret", "num_workers", "num_servers", "snapshot_dir", "resume")
+LOOPBACK = "127.0.0.1"
+RETRY = 0.1  # seconds between two attempts to reach the scheduler
 _LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID")
 
 
@@ -23,7 +25,6 @@ class Place(NamedTuple):
     rank, workers: its number, and how many workers there are; local_rank: its number among those of its machine.
     host, hosts: the number of its machine, and how many machines there are.
     root: name or address of the machine of rank 0.
-    step: what names this run of the job on a Slurm cluster; '' under torchrun.
     """
 
     rank: int
@@ -32,26 +33,37 @@ class Place(NamedTuple):
     host: int
     hosts: int
     root: str
-    step: str = ""
 
 
-def find_place(environment: Mapping[str, str]) -> Place | None:
-    """Return the place that torchrun gave to the process with these variables, or else Slurm; None if neither did.
+class Adapter(Protocol):
+    """What differs between launchers that start all workers of a job together. `timeout` is in seconds."""
 
-    Raises ConfigError: a variable is missing or no number, or Slurm put rank 0 elsewhere than on its first machine.
-    """
-    if "TORCHELASTIC_RUN_ID" in environment:
-        return _read(environment, _OF_TORCHRUN)
-    if "SLURM_STEP_NODELIST" not in environment:
-        return None
-    place = _read(environment, _OF_SRUN)
-    if place.rank == 0 and place.host != 0:
-        raise ConfigError(
-            f"Slurm runs task 0 on machine {place.host} of the job, but the others look for it on the first, "
-            f"{first_host(place.root)}: leave --distribution=arbitrary out"
-        )
-    run = (environment.get(f"SLURM_{name}", "0") for name in ("JOB_ID", "STEP_ID", "RESTART_COUNT"))
-    return place._replace(root=first_host(place.root), step=".".join(run))
+    place: Place
+    max_restarts: int
+    """The default of KVSTORE_MAX_RESTARTS."""
+
+    def new_job(self, config: Config) -> Job:
+        """On rank 0: return the job's id, its secret and the scheduler's port (0 for any)."""
+
+    def publish(self, job: Job, config: Config, timeout: float) -> None:
+        """On rank 0: let the other ranks find the job, whose scheduler is listening."""
+
+    def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        """On other ranks: return the job of rank 0. `defaults`: what this worker's own settings say of it."""
+
+    def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
+
+
+def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
+    """Read the fields of `Place` from these variables. Raises ConfigError: one is missing or is not a number."""
+    if missing := [name for name in names if not environment.get(name)]:
+        raise ConfigError(f"this worker's launcher did not set {', '.join(missing)}: start it by torchrun or srun")
+    *numbers, root = (environment[name] for name in names)
+    if wrong := [f"{name}={text!r}" for name, text in zip(names, numbers, strict=False) if not text.isdecimal()]:
+        raise ConfigError(f"{', '.join(wrong)}: torchrun and srun set whole numbers there")
+    rank, workers, local_rank, host, hosts = map(int, numbers)
+    return Place(rank, workers, local_rank, host, hosts, root)
 
 
 def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
@@ -60,16 +72,29 @@ def foreign_local_rank(environment: Mapping[str, str]) -> int | None:
     return next((int(environment[name]) for name in names if environment.get(name, "").isdecimal()), None)
 
 
-def first_host(hosts: str) -> str:
-    """Return the first of Slurm's list of hosts: 'rack[2-4,7]-gpu[01-16],login' -> 'rack2-gpu01'."""
-    return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
+def scheduler_address(place: Place, config: Config) -> str:
+    """Return the host at which this worker finds the scheduler. Raises AddressError if its name is unknown."""
+    if place.hosts == 1:
+        return LOOPBACK
+    if place.host == 0 and not is_loopback(place.root) and is_loopback(resolve(place.root, config.role)):
+        return outward_host(config)  # this machine resolves its own name to loopback, which others cannot reach
+    return place.root
 
 
-def _read(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
-    if missing := [name for name in names if not environment.get(name)]:
-        raise ConfigError(f"this worker's launcher did not set {', '.join(missing)}: start it by torchrun or srun")
-    *numbers, root = (environment[name] for name in names)
-    if wrong := [f"{name}={text!r}" for name, text in zip(names, numbers, strict=False) if not text.isdecimal()]:
-        raise ConfigError(f"{', '.join(wrong)}: torchrun and srun set whole numbers there")
-    rank, workers, local_rank, host, hosts = map(int, numbers)
-    return Place(rank, workers, local_rank, host, hosts, root)
+def wait_for_scheduler(read_job: Callable[[], Job], timeout: float) -> Job:
+    """Call `read_job` until a scheduler listens at the address that it returns. Raises JoinError after `timeout`."""
+    deadline = time.monotonic() + timeout
+    while True:
+        job = read_job()
+        address = job["root_uri"], job["root_port"]
+        try:
+            socket.create_connection(address, 1.0).close()
+        except OSError as error:
+            if time.monotonic() > deadline:
+                raise JoinError(
+                    f"the scheduler, which rank 0 starts, cannot be reached at {address[0]}:{address[1]} ({error}). "
+                    "Check the output of rank 0, and the firewall; DMLC_PS_ROOT_PORT chooses the port"
+                ) from error
+            time.sleep(RETRY)
+        else:
+            return job

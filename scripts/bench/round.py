@@ -71,7 +71,7 @@ def measure(row: Row, options: dict[str, Any]) -> tuple[list[float], float]:
             worker = [str(MXNET), str(ROOT / "scripts/peers/mxnet_round.py"), program]
             command = [str(ROOT / "scripts/peers/launch_mxnet"), size, size, *worker]
         else:
-            launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", size, "-s", size, "--page", "off"]
+            launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", size, "-s", size, "--dashboard", "off"]
             # MXNet's connections are neither authenticated nor encrypted: nor are ours here.
             launch += ["--insecure", "--transport", "tcp" if row.system == "ours" else "auto", "--"]
             command = [*launch, sys.executable, __file__, program]

@@ -11,7 +11,7 @@ Every worker is a process with a host and a link of its own, made of Linux netwo
 travels; servers, where a system has them, run on the workers' hosts. Links are unlimited until all workers are ready.
 A round of `exchange` computes next to nothing, so nearly all of it is the exchange; shown are medians, and the bytes
 that a worker's link carried, from the interfaces' own counters. `--out` keeps each run as a line of JSON. Settings of
-the store hold for ours: KVSTORE_SECRET encrypts its connections, KVSTORE_SNAPSHOT_DIR lets it take snapshots.
+the store hold for ours: KVSTORE_SECRET encrypts its connections, KVSTORE_CHECKPOINT_DIR lets it take snapshots.
 """
 
 from __future__ import annotations

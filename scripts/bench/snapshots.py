@@ -77,8 +77,8 @@ def work(rounds: int, step_time: float, worker_state: str) -> None:
 )
 def main(snapshots: int, step_time: float, worker_state: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "-s", "2", "--page", "off"]
-        launch += ["--snapshot-dir", folder, "--snapshot-every", str(EVERY), "--"]
+        launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "-s", "2", "--dashboard", "off"]
+        launch += ["--checkpoint-dir", folder, "--checkpoint-every", str(EVERY), "--"]
         command = [*launch, sys.executable, __file__, str(EVERY * (snapshots + 1)), str(step_time), worker_state]
         subprocess.run(command, cwd=folder, env=os.environ | {"KVSTORE_RATE_LIMIT": "12.5"}, check=True)
         seconds = json.loads((Path(folder) / "seconds.json").read_text())

@@ -143,7 +143,7 @@ class Job:
         with (folder / "output").open("wb") as output:
             self.launcher = psutil.Popen(
                 [sys.executable, "-m", "kvstore.server", "launch", "-n", str(self.workers), "-s", str(SERVERS),
-                 "--restarts", "1000", "--snapshot-dir", str(folder / "snapshots"),
+                 "--max-restarts", "1000", "--checkpoint-dir", str(folder / "snapshots"),
                  *(hosts.options(folder) if hosts else []),
                  "--", sys.executable, str(TRAINING), str(folder), *map(str, training)],
                 env={**os.environ, **SETTINGS}, stdout=output, stderr=subprocess.STDOUT, start_new_session=True,

@@ -46,7 +46,7 @@ def trace() -> list[dict[str, Any]]:
     """The events of a job, as `kvstore.machines.trace` writes them."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "job.json"
-        command = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "--page", "off", "--"]
+        command = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "--dashboard", "off", "--"]
         settings = {"KVSTORE_TRACE": str(path), "KVSTORE_RATE_LIMIT": "20"}
         subprocess.run([*command, sys.executable, __file__], env=os.environ | settings, check=True)
         events: list[dict[str, Any]] = json.loads(path.read_text())["traceEvents"]

@@ -140,7 +140,7 @@ def run_job(task: Task, workers: int, servers: int, take: Callable[[str], None])
     kind = (
         ["--gossip"] if task.store == GOSSIP else ["-s", str(servers), *(["--transport", "tcp"] if task.rates else [])]
     )
-    launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", str(workers), "--page", "off", *kind, "--"]
+    launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", str(workers), "--dashboard", "off", *kind, "--"]
     command = [*launch, sys.executable, str(WORKER), msgspec.json.encode(task).decode()]
     # Models this small are computed fastest by one thread; the variables are those of NumPy's linear algebra.
     environment = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1", **os.environ}

@@ -21,8 +21,8 @@ from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.launch.gpus import Gpus
-from kvstore.server.launch.launcher import TICK, exit_code
 from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.supervisor import TICK, exit_code
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.tables import remark
 
@@ -138,8 +138,8 @@ class _Join:
     def _start_worker(self, orders: Orders) -> None:
         if orders.folder and not Path(orders.folder).is_dir():
             raise ConfigError(
-                f"this would be worker 0, which reads the job's snapshots, but {orders.folder} is not on this machine: "
-                "share that folder, or let the launcher run a worker itself, by a smaller --elsewhere"
+                f"this would be worker 0, which reads the checkpoints, but {orders.folder} is not on this machine: "
+                "share that directory, or lower --remote-workers so that the launcher runs a worker itself"
             )
         variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=orders.resume)
         variables |= {**self.gpus.of_worker(orders.local_rank), guard.GUEST_MARK: self.mark}

@@ -1,4 +1,4 @@
-"""What a launch starts: the programs of the three roles and the environment of each process. Pure."""
+"""What a supervisor starts: the programs of the three roles and the environment of each process. Pure."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ import shutil
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
+from kvstore.launchers.supervised import Share
 from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.output import Process, counted
 from kvstore.server.launch.token import LAUNCHER_PORT, write_token
@@ -49,7 +51,9 @@ class Plan:
         waits for servers to leave.
     patience: seconds between SIGTERM and SIGKILL.
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
-    page: where the scheduler shows the job; None: nowhere.
+    dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
+    resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
+    share: what runs here, if the workers belong to another launcher; None: the supervisor runs the whole job.
     scheduler, server: programs of these roles; the scheduler gets `--ready-fd N` appended.
 
     Raises ConfigError: a number does not fit the others, the launcher sets a variable itself, or there is no command.
@@ -74,7 +78,10 @@ class Plan:
     drain: float = 8.0
     patience: float = 5.0
     prefixed: bool = True
+    dashboard: int | None = None
     page: Address | None = None
+    resume: str = ""
+    share: Share | None = None
     scheduler: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "scheduler")
     server: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "server")
     job: str = field(default_factory=new_job)
@@ -90,10 +97,12 @@ class Plan:
             ("elsewhere", self.elsewhere > self.workers, f"but the job has {workers}"),
         ):
             if is_wrong:
-                raise ConfigError(f"{name} is {getattr(self, name)}, {text}")
+                raise ConfigError(f"{name.replace('elsewhere', 'remote_workers')} is {getattr(self, name)}, {text}")
         for variable in (*self.env, *self.worker_env, *self.server_env):
             if variable in SET_BY_LAUNCHER:
                 raise ConfigError(f"{variable} is set by the launcher for each process")
+        if self.share is not None:
+            return
         if not self.command:
             raise ConfigError("no command to run in the workers: kvstore-server launch -n 2 -s 1 -- python train.py")
         path = {**self.env, **self.worker_env}.get("PATH", os.environ.get("PATH"))
@@ -105,8 +114,13 @@ class Plan:
     @property
     def others(self) -> list[Process]:
         """All processes but the scheduler, in the order in which they start."""
-        servers = [Process(Role.SERVER, rank) for rank in range(self.servers)]
+        servers = [Process(Role.SERVER, rank) for rank in (self.share.servers if self.share else range(self.servers))]
         return servers + [Process(Role.WORKER, rank) for rank in range(self._here)]
+
+    @property
+    def has_scheduler(self) -> bool:
+        """Whether the scheduler runs on this machine."""
+        return self.share is None or self.share.scheduler
 
     @property
     def outlasts(self) -> bool:
@@ -120,7 +134,7 @@ class Plan:
 
     @property
     def summary(self) -> str:
-        started = ((self._here, "worker"), (self.servers, "server"))
+        started = ((self._here, "worker"), (len(self.others) - self._here, "server"))
         return f"starting {' and '.join(counted(number, what) for number, what in started if number)}"
 
     def argv(self, process: Process) -> list[str]:
@@ -147,8 +161,8 @@ class Plan:
         )  # fmt: skip
         if process.role is not Role.SCHEDULER:
             job |= environment_of(**{f"{process.role}_id": process.rank})
-        elif self.page is not None:
-            job[HANDED_OVER] = self.page.text
+        else:
+            job |= {HANDED_OVER: self.page.text} if self.page else environment_of(dashboard="off")
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
             defaults.update(self._threads())
@@ -182,7 +196,20 @@ class Plan:
     @property
     def _here(self) -> int:
         """How many workers are started on this machine."""
-        return self.workers - self.elsewhere
+        return 0 if self.share else self.workers - self.elsewhere
+
+
+def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:
+    """Return a plan with these fields, and with the settings that mean the same under every launcher."""
+    resume = "" if config.resume.startswith("[") else config.resume  # a supervisor's choice, not a user's path
+    env, directory = dict(env or {}), config.snapshot_dir or resume
+    if not fields["gossip"]:
+        env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
+    return Plan(
+        env=env, resume=resume, min_workers=config.min_workers, restarts=config.max_restarts or 0,
+        imports=config.modules, dashboard=config.dashboard_port, grace=config.timeout,
+        notice=config.dead_after + 2 * config.heartbeat, **fields,
+    )  # fmt: skip
 
 
 def _cores() -> int:

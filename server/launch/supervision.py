@@ -1,4 +1,4 @@
-"""What a launcher does when its processes end, when it is interrupted and when time passes. Pure.
+"""What the supervisor does when its processes end, when it is interrupted and when time passes. Pure.
 
     STARTING     only the scheduler runs; it has not told its address yet
     RUNNING      all run
@@ -19,6 +19,9 @@ without snapshots, when the scheduler says that a lost worker cannot be replaced
 The scheduler of a job with servers can be replaced, since the new one learns its state from the servers and workers.
 
 A worker that had left the job in good order, and failed while it ended, is missed by nobody: only the exit code tells.
+
+Where the workers belong to torchrun, Slurm or Ray (`Plan.share`), only the scheduler is replaced. The loss of a server
+fails the workers, and it is their launcher that starts the job again.
 """
 
 from __future__ import annotations
@@ -144,15 +147,21 @@ class Supervision:
         """
         self.alive.remove(process)
         early = self.phase is Phase.STARTING
-        listening = not early and any(other.role is Role.SCHEDULER for other in self.alive)
+        listening = not early and (self._scheduler_runs or not self.plan.has_scheduler)
         actions: list[Action] = []
         gave_up = process.role is Role.SCHEDULER and self._scheduler_gave_up()
         if self.phase not in (Phase.GRACE, Phase.OVER) and (code or early or gave_up):
             actions = self._judge(process, code, now, suspended, left)
+        elif self.plan.share and self.phase is Phase.RUNNING and process.role is Role.SCHEDULER:
+            self._enter(Phase.LEAVING, now + self.plan.drain)
         if listening and not self.again:
             replaced = Restart(process) in actions
             actions.insert(0, Exited(role=process.role, rank=process.rank, code=code, replaced=replaced))
         return actions + self.tick(now)
+
+    @property
+    def _scheduler_runs(self) -> bool:
+        return any(process.role is Role.SCHEDULER for process in self.alive)
 
     def _scheduler_gave_up(self) -> bool:
         """Whether it has ended for lack of processes that it could not reach, before any worker was done."""
@@ -182,7 +191,7 @@ class Supervision:
                 return self._judge(process, code, now, suspended, left=False)
             text = f"{ended(process, code)} on its machine"
             if replaceable and was_cut_off and self.plan.restarts:
-                actions = [Say(f"{text}, whose link was silent; starting it again"), Restart(process)]
+                actions = [Say(f"{text}, whose link was silent; restarting it"), Restart(process)]
             elif replaceable and self.restarts:
                 actions = self._outlast(process, text, code, now)
             else:
@@ -196,7 +205,7 @@ class Supervision:
         if not (code or early):  # the scheduler gave up
             text = ALL_LOST
         if suspended and code > 0:
-            text = f"{', '.join(map(str, suspended))} stood still, stopped by a signal; then {text}"
+            text = f"{', '.join(map(str, suspended))} was suspended by a signal; then {text}"
         elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
             text = f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
         if (process.role, code) == (Role.SCHEDULER, BEGIN_ANEW):
@@ -211,10 +220,13 @@ class Supervision:
             return self._replace(process, text)
         if halts:  # refund the restarts just spent on workers: they belong to this failure, which costs only one
             self.restarts += sum(now - at <= QUIET or code == BEGIN_ANEW for at in self.replaced)
+        if self.plan.share is not None:
+            self._stop(text, exit_code, now, self.plan.grace + self.plan.notice)
+            return [Say(text + self._external_advice(process, code) * halts)]
         if halts and self.restarts and (self.plan.snapshots or code == BEGIN_ANEW):
             self.again, self.restarts = True, self.restarts - 1
             self._stop(text, exit_code, now, 0.0)
-            return [Say(f"{text}; the whole job starts again")]
+            return [Say(f"{text}; restarting the job")]
         if self.plan.outlasts and process.role is Role.WORKER and not early and not self.lost_servers:
             return self._outlast(process, text, exit_code, now)
         self.advice = self._advice(process, code) if halts else ""
@@ -236,7 +248,7 @@ class Supervision:
     def _used_up(self) -> str:
         """A sentence to append if the job had restarts and has none left; else ''."""
         allowed, left = self.plan.restarts, self.restarts
-        return f". The job has used up --restarts {allowed}" if allowed and not left else ""
+        return f". The job has used up --max-restarts {allowed}" if allowed and not left else ""
 
     def _advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
@@ -244,10 +256,20 @@ class Supervision:
         if self._used_up:
             return self._used_up
         if process.role is Role.SCHEDULER and code:
-            return ". With --restarts N, another one takes its place while rounds go on"
+            return ". With --max-restarts N, it is replaced while training continues"
         if self.plan.snapshots:
-            return ". With --restarts N, such a job goes on from its last snapshot by itself"
-        return ". With --snapshot-dir DIR and --restarts N, such a job starts again from its last snapshot"
+            return ". With --max-restarts N, the job resumes from its last checkpoint automatically"
+        return ". With --checkpoint-dir DIR and --max-restarts N, the job resumes from its last checkpoint"
+
+    def _external_advice(self, process: Process, code: int) -> str:
+        if self.plan.gossip:
+            return ""
+        if process.role is Role.SCHEDULER and code not in (0, BEGIN_ANEW):
+            used_up = f". It has been replaced {self.plan.restarts} times" if self.plan.restarts else ""
+            return used_up or ". With KVSTORE_MAX_RESTARTS=N, it is replaced while training continues"
+        if self.plan.snapshots:
+            return "; the job will resume from its last checkpoint when its workers are restarted"
+        return ". With KVSTORE_CHECKPOINT_DIR=DIR, restarted workers resume from the last checkpoint"
 
     def _outlast(self, process: Process, text: str, exit_code: int, now: float) -> list[Action]:
         """Replace a failed worker, or go on without it, or end the job if too few are left."""
@@ -260,15 +282,17 @@ class Supervision:
             self._stop(f"{text}; fewer than {least} workers are left", exit_code, now, self.plan.grace)
             return []
         self.first_loss = self.first_loss or (text, exit_code)
-        sequel = "the others go on" if self.workers or self.guests else "waiting for workers on other machines"
+        sequel = "the others continue" if self.workers or self.guests else "waiting for workers on other machines"
         return [Say(f"{text}; {sequel}{self._used_up}")] if others_train else []
 
     def _replace(self, process: Process, text: str) -> list[Action]:
         self.restarts -= 1
-        return [Say(f"{text}; starting another in its place"), Restart(process)]
+        return [Say(f"{text}; starting a replacement"), Restart(process)]
 
     def signalled(self, number: int, now: float) -> list[Action]:
         """Pass a signal that the launcher got on to the workers. Where they are to end already, end the job at once."""
+        if self.plan.share is not None:
+            return self.abandoned(number)
         if self.phase is Phase.GRACE:
             self.kills = self.interrupted
             self._end()
@@ -281,6 +305,23 @@ class Supervision:
             return []
         self._enter_grace(now, self.plan.grace)
         return [Signal(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM), *self.tick(now)]
+
+    def abandoned(self, number: int) -> list[Action]:
+        """End the job at once, by this signal, because the adapter asks for it or has died.
+
+        The scheduler is told first, so that workers on other machines fail without waiting for a timeout.
+        """
+        if self.phase is Phase.OVER:
+            return []
+        self.kills, self.exit_code = number == signal.SIGKILL, self.exit_code or STOPPED + number
+        self._enter(Phase.OVER)
+        servers = [process for process in self.alive if process.role is Role.SERVER]
+        return [Exited(role=server.role, rank=server.rank, code=-number) for server in servers]
+
+    @property
+    def takes_workers(self) -> bool:
+        """Whether a replacement worker can still join this job."""
+        return self.phase is Phase.RUNNING and not self.lost_servers and self.outcome is None
 
     def failed(self, text: str, now: float) -> list[Action]:
         """End the job because the launcher itself cannot continue."""
@@ -297,6 +338,11 @@ class Supervision:
             case Phase.STARTING if late:
                 self._stop(f"the scheduler did not start within {START:g} s", 1, now, 0.0)
                 self._end()
+            case Phase.RUNNING if self.plan.share is not None:
+                pass  # only the scheduler knows when the workers have left, and then it ends
+            case Phase.GRACE if self.plan.share is not None:
+                if late:
+                    self._end()
             case Phase.RUNNING if not self.workers and self.plan.elsewhere < self.plan.workers:
                 # Those elsewhere are done when the scheduler says so.
                 self._enter(Phase.LEAVING, math.inf if self.plan.elsewhere else now + self.plan.drain)

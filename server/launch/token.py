@@ -24,7 +24,8 @@ _ALWAYS = (
 """In every token, and without their names, so that it fits into one line."""
 _OF_MACHINE = ("interface", "node_host", "bind_host", "port", "transport", "trace")  # a trace can overwrite a file
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
-_NEVER = tuple(ENVIRONMENT[name] for name in (*_OF_PROCESS, "job", "resume", *_OF_MACHINE))
+_OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers")  # an import runs code
+_NEVER = tuple(ENVIRONMENT[name] for name in (*_OF_PROCESS, "job", "resume", *_OF_MACHINE, *_OF_SUPERVISOR))
 """What differs between processes or machines, or changes when the job starts again."""
 _ADVICE = "copy all that `kvstore-server launch` printed between `join` and `--`"
 

@@ -54,7 +54,7 @@ class Address:
             return cls(socket.create_server((LOOPBACK, port), backlog=16), secrets.token_urlsafe(12))
         except OSError as error:
             reason = os.strerror(error.errno or 0)
-            text = f"cannot show the job at {LOOPBACK}:{port}: {reason}; try another --page PORT, or --page off"
+            text = f"no dashboard at {LOOPBACK}:{port}: {reason}; set --dashboard or KVSTORE_DASHBOARD to PORT or off"
             raise AddressError(text, address=f"{LOOPBACK}:{port}") from error
 
     @classmethod

@@ -190,7 +190,7 @@ def _check_process(process: ProcessStatus, job: Status, deadline: float, config:
         others = (
             "the others go on, and a new worker may join"
             if job.gossip
-            else "a job goes on only with --restarts or --min-workers"
+            else "a job goes on only with --max-restarts or --min-workers"
         )
         raise KVStoreError(f"lost: {where}", hint=f"see its log; {others}")
     if process.role is Role.SERVER and process.state not in GONE:

@@ -59,7 +59,7 @@ def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
     with closing(chaos.Job(tmp_path / "job", 2, hosts, "none", 0.02)) as job:
         job.recover()
         assert job.strike(chaos.Fault("server", 0, "cut", math.inf))
-        assert job.wait(lambda: "the whole job starts again" in (job.folder / "output").read_text(), 30.0)
+        assert job.wait(lambda: "restarting the job" in (job.folder / "output").read_text(), 30.0)
         job.end_at(job.rounds[-1][0] + chaos.MORE)
         assert chaos.wrong(job, job.finish()) == []
     assert "the scheduler could not reach server" in (job.folder / "output").read_text()
@@ -76,4 +76,4 @@ def test_a_job_that_lost_a_server_ends_with_the_weights_of_an_undisturbed_one(tm
     assert "kill server" in lines[1] and "s without a round" in lines[1]
     assert "weights equal to those of an undisturbed run, bit for bit: yes" in lines
     output = (tmp_path / "kept" / "disturbed" / "output").read_text()
-    assert "the whole job starts again" in output and "going on from the snapshot" in output, "which nobody asked for"
+    assert "restarting the job" in output and "resuming from the" in output, "which nobody asked for"

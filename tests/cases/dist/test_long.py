@@ -40,7 +40,7 @@ def train_long(rounds: int) -> Any:
 
 
 def test_a_long_job_needs_no_more_than_a_short_one(run_job: Any) -> None:
-    job = run_job(train_long, WORKERS, SERVERS, args={"rounds": ROUNDS}, options=["--page", "off"], timeout=900.0)
+    job = run_job(train_long, WORKERS, SERVERS, args={"rounds": ROUNDS}, options=["--dashboard", "off"], timeout=900.0)
     early, late = job.ok()[0]
     assert len(early) == len(late) >= WORKERS + SERVERS
     for name, (memory, files) in late.items():

@@ -71,7 +71,7 @@ def train_40_rounds() -> list[Any]:
 
 
 def test_launch_replaces_workers(run_job: Any) -> None:
-    found = run_job(train_40_rounds, 3, 0, options=("--gossip", "--restarts", "2")).ok()
+    found = run_job(train_40_rounds, 3, 0, options=("--gossip", "--max-restarts", "2")).ok()
     assert [rank for rank, *_ in found] == [0, 3, 2], "a rank is never given twice"
     assert [trained for _, trained, _ in found] == [False, True, False], "who joins late gets a model of now"
     assert len({final for *_, final in found}) == 1

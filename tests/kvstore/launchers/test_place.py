@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import ConfigError
-from kvstore.launchers.place import Place, find_place, first_host
+from kvstore.launchers.place import Place
+from kvstore.launchers.slurm import first_host
+from kvstore.launchers.startup import find_adapter
 
 TORCHRUN = {
     "TORCHELASTIC_RUN_ID": "none", "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "GROUP_RANK": "1",
@@ -22,18 +24,18 @@ SRUN = SBATCH | {
 
 
 def test_both_launchers_say_the_same() -> None:
-    assert find_place(TORCHRUN) == Place(5, 8, 1, 1, 2, "10.0.0.1")
-    assert find_place(SRUN) == Place(5, 8, 1, 1, 2, "gpu07", "77.3.0")
-    assert find_place({**SRUN, **TORCHRUN}) == find_place(TORCHRUN), "torchrun may run under srun"
+    assert find_adapter(TORCHRUN).place == Place(5, 8, 1, 1, 2, "10.0.0.1")
+    assert find_adapter(SRUN).place == Place(5, 8, 1, 1, 2, "gpu07")
+    assert find_adapter(SRUN | TORCHRUN).place == find_adapter(TORCHRUN).place, "torchrun may run under srun"
 
 
 def test_a_batch_script_is_no_worker() -> None:
     """Slurm calls it task 0, though nobody started the others."""
-    assert find_place(SBATCH) is None
+    assert find_adapter(SBATCH) is None
 
 
 def test_what_started_again_is_another_run() -> None:
-    again = find_place({**SRUN, "SLURM_RESTART_COUNT": "1"})
+    again = find_adapter({**SRUN, "SLURM_RESTART_COUNT": "1"})
     assert again is not None and again.step == "77.3.1"
 
 
@@ -60,4 +62,4 @@ def test_first_host(hosts: str, first: str) -> None:
 )
 def test_refusals(environment: dict[str, str], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
-        find_place(environment)
+        find_adapter(environment)

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore import __version__
+from kvstore.checkpoint.periodic import Snapshot, write_part
 from kvstore.config import ENVIRONMENT, Config, TransportName
 from kvstore.errors import KVStoreError
 from kvstore.server import cli as cli_module
@@ -67,7 +69,7 @@ def planned(monkeypatch: pytest.MonkeyPatch) -> list[Plan]:
         found.append(plan)
         return 7
 
-    monkeypatch.setattr("kvstore.server.launch.launcher.launch", record)
+    monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", record)
     return found
 
 
@@ -188,7 +190,7 @@ def test_launch_options(planned: list[Plan]) -> None:
 def test_a_launch_with_workers_elsewhere_listens_for_them(planned: list[Plan], monkeypatch: pytest.MonkeyPatch) -> None:
     """With a secret of its own, unless the user has set one or wants none."""
     monkeypatch.setattr("kvstore.network.addresses.outward_host", lambda config: f"address of {config.interface}")
-    start = ["launch", "-n", "2", "--elsewhere", "1", "--interface", "eth7"]
+    start = ["launch", "-n", "2", "--remote-workers", "1", "--interface", "eth7"]
     for options in ([], ["--host", "10.0.0.1"], ["--insecure"], ["--env", "KVSTORE_SECRET=chosen by the user"]):
         run(*start, *options, sys.executable)
     run(*start, sys.executable, KVSTORE_SECRET="inherited by all processes")
@@ -198,24 +200,78 @@ def test_a_launch_with_workers_elsewhere_listens_for_them(planned: list[Plan], m
     assert others == [None, "chosen by the user", None]
 
 
-def test_a_launch_shows_the_job_on_loopback_unless_told_not_to(planned: list[Plan]) -> None:
-    assert "http://127.0.0.1:" in run("launch", "-n", "1", sys.executable).stderr
-    assert "http://" not in run("launch", "-n", "1", "--page", "off", sys.executable).stderr
-    assert planned[0].page is not None and planned[1].page is None
+def test_the_dashboard_is_on_unless_turned_off(planned: list[Plan]) -> None:
+    run("launch", "-n", "1", sys.executable)
+    run("launch", "-n", "1", "--dashboard", "off", sys.executable, KVSTORE_DASHBOARD="9000")
+    assert "KVSTORE_DASHBOARD" in clean(run("launch", "-n", "1", "--dashboard", "on", sys.executable), 2)
+    assert [plan.dashboard for plan in planned] == [0, None]
+
+
+def test_a_dashboard_port_in_use_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
-        assert f"127.0.0.1:{port}" in clean(run("launch", "-n", "1", "--page", port, sys.executable), 2)
-    clean(run("launch", "-n", "1", "--page", "on", sys.executable), 2)
-    assert len(planned) == 2
+        assert f"127.0.0.1:{port}" in clean(run("launch", "-n", "1", "--dashboard", port, sys.executable), 2)
+
+
+@pytest.mark.parametrize(
+    ("flags", "variables", "value"),
+    [
+        ("--dashboard --page", "DASHBOARD", "9000"),
+        ("--remote-workers --elsewhere", "REMOTE_WORKERS", "1"),
+        ("--max-restarts --restarts", "MAX_RESTARTS", "2"),
+        ("--checkpoint-dir --snapshot-dir", "CHECKPOINT_DIR SNAPSHOT_DIR", "."),
+        ("--checkpoint-every --snapshot-every", "CHECKPOINT_EVERY SNAPSHOT_EVERY", "7"),
+        ("--resume", "RESUME", "."),
+        ("--import", "IMPORT", "mine"),
+        ("--min-workers", "MIN_WORKERS", "1"),
+    ],
+)
+def test_a_flag_its_variable_and_their_old_names_mean_the_same(flags, variables, value, planned, tmp_path) -> None:
+    start = ["launch", "-n", "2", "--insecure", "--host", "127.0.0.1"]
+    start += [] if value == "." else ["--checkpoint-dir", str(tmp_path)]
+    run(*start, sys.executable)
+    for flag in flags.split():
+        run(*start, flag, value, sys.executable)
+    for variable in variables.split():
+        run(*start, sys.executable, **{f"KVSTORE_{variable}": value})
+    default, *plans = (replace(plan, job="") for plan in planned)
+    assert plans == [plans[0]] * len(f"{flags} {variables}".split()) and plans[0] != default
+    shown = run("launch", "--help").output.split()
+    assert [flag for flag in flags.split() if flag in shown] == flags.split()[:1]
+
+
+def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:
+    assert "--resume is for jobs with servers" in clean(
+        run("launch", "-n", "2", "--gossip", "--resume", "a", "true"), 2
+    )
+    assert "needs a --checkpoint-dir" in clean(run("launch", "-n", "2", "--checkpoint-every", "5", "true"), 2)
+
+
+@pytest.mark.parametrize(("code", "kept"), [(0, False), (130, False), (1, True)])
+def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_path, monkeypatch) -> None:
+    def job(plan: Plan) -> int:
+        write_part(Snapshot(Path(plan.snapshots), 100, "00000000", 1), 0, [], {}, {})
+        return code
+
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", job)
+    result = run("launch", "-n", "1", "--max-restarts", "1", "true")
+    hints = [f"kvstore-server: --resume {path} resumes from round 100\n" for path in tmp_path.iterdir()]
+    assert (result.exit_code, len(hints), result.stderr) == (code, kept, "".join(hints))
+
+
+def test_a_server_started_by_hand_refuses_the_checkpoints_of_another_job(tmp_path: Path) -> None:
+    write_part(Snapshot(tmp_path, 100, "00000000", 1), 0, [], {}, {})
+    assert "holds a checkpoint of round 100" in clean(run("server", **JOB, KVSTORE_CHECKPOINT_DIR=str(tmp_path)), 2)
 
 
 def test_a_launch_that_may_start_again_leaves_no_folder(
     planned: list[Plan], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    assert "is not found" in clean(run("launch", "-n", "1", "--restarts", "1", "no-such-command"), 2)
+    assert "is not found" in clean(run("launch", "-n", "1", "--max-restarts", "1", "no-such-command"), 2)
     assert not planned and not list(tmp_path.iterdir())
-    assert run("launch", "-n", "1", "--restarts", "1", sys.executable).exit_code == 7
+    assert run("launch", "-n", "1", "--max-restarts", "1", sys.executable).exit_code == 7
     assert Path(planned[0].snapshots).parent == tmp_path and not list(tmp_path.iterdir())
 
 
@@ -265,7 +321,7 @@ def test_every_command_has_help() -> None:
 def test_help_launcher_and_scheduler_load_nothing_heavy() -> None:
     code = (
         "import sys; from kvstore.server.cli import cli; cli(['launch', '--help'], standalone_mode=False);"
-        "import kvstore.server.launch.launcher;"
+        "import kvstore.server.launch.launch;"
         "loaded = sys.modules.keys() & {'zmq', 'numba', 'rich', 'safetensors'};"
         "import kvstore.server.scheduler.run;"
         "print(sorted(loaded | sys.modules.keys() & {'numpy'}))"

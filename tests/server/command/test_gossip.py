@@ -62,7 +62,7 @@ def test_scheduler_of_a_gossip_job_needs_no_servers(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(cli_module, "_run_scheduler", record)
     environment = {"DMLC_NUM_WORKER": "3", "DMLC_NUM_SERVER": ""}
-    options = ["scheduler", "--gossip", "--port", "0", "--journal", "a.json", "--page", "off"]
+    options = ["scheduler", "--gossip", "--port", "0", "--journal", "a.json", "--dashboard", "off"]
     assert CliRunner().invoke(cli, options, env=environment).exit_code == 7
     ((config, journal),) = found
     assert (config.num_workers, config.num_servers, journal) == (3, 0, Path("a.json"))
@@ -81,8 +81,10 @@ def test_launch_of_a_gossip_job_has_no_servers(monkeypatch: pytest.MonkeyPatch) 
         found.append(plan)
         return 7
 
-    monkeypatch.setattr("kvstore.server.launch.launcher.launch", record)
-    assert CliRunner().invoke(cli, ["launch", "--gossip", "-n", "3", "--restarts", "2", "--", "true"]).exit_code == 7
+    monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", record)
+    assert (
+        CliRunner().invoke(cli, ["launch", "--gossip", "-n", "3", "--max-restarts", "2", "--", "true"]).exit_code == 7
+    )
     assert (found[0].gossip, found[0].workers, found[0].servers, found[0].restarts) == (True, 3, 0, 2)
     result = CliRunner().invoke(cli, ["launch", "--gossip", "-n", "3", "-s", "2", "--", "true"])
     assert result.exit_code == 2 and "a gossip job has none" in result.output

@@ -103,7 +103,7 @@ def job(program: str, *options: str) -> Iterator[tuple[subprocess.Popen[str], su
     """`launch` and `join`. Another address of loopback, and TCP in place of shared memory, stand for a machine."""
     server, worker = [sys.executable, "-m", "kvstore.server"], ["--", sys.executable, "-uc", program]
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    launch = [*server, "launch", "-n", "2", "--elsewhere", "1", "--host", "127.0.0.2", *options, *worker]
+    launch = [*server, "launch", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.2", *options, *worker]
     with subprocess.Popen(launch, **pipes) as launcher:
         join = [*server, "join", read_until(launcher, r"gradkv2_\S+"), *worker]
         with subprocess.Popen(join, env={**os.environ, "KVSTORE_TRANSPORT": "tcp"}, **pipes) as joined:
@@ -143,7 +143,10 @@ def child(parent: subprocess.Popen[str], role: str) -> psutil.Process:
 
 
 def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> None:
-    with job(WAITS, "--restarts", "2", "--snapshot-dir", str(tmp_path), "--snapshot-every", "2") as (launcher, joined):
+    with job(WAITS, "--max-restarts", "2", "--checkpoint-dir", str(tmp_path), "--checkpoint-every", "2") as (
+        launcher,
+        joined,
+    ):
         assert read_until(joined, "told.*") == "told 1 False 0 [-6.]"
         assert "gradkv2_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
         child(joined, "worker").kill()
@@ -159,9 +162,9 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
 
 
 def test_restarts_are_refused_if_no_worker_could_read_the_snapshots() -> None:
-    options = ["-n", "2", "--elsewhere", "2", "--restarts", "1", "--host", "127.0.0.2"]
+    options = ["-n", "2", "--remote-workers", "2", "--max-restarts", "1", "--host", "127.0.0.2"]
     result = CliRunner().invoke(cli, ["launch", *options, "--", "true"])
-    assert result.exit_code == 2 and "run one here, by a smaller --elsewhere" in result.stderr
+    assert result.exit_code == 2 and "lower --remote-workers" in result.stderr
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,7 @@ with kvstore.create("dist_gossip") as kv:
 def test_launch_and_join_on_one_machine():
     server, worker = [sys.executable, "-m", "kvstore.server"], ["--", sys.executable, "-c", WORKER]
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "env": {**os.environ, CUDA: "4,6"}}
-    launch = [*server, "launch", "--gossip", "-n", "3", "--elsewhere", "1", "--host", "127.0.0.1"]
+    launch = [*server, "launch", "--gossip", "-n", "3", "--remote-workers", "1", "--host", "127.0.0.1"]
     with subprocess.Popen([*launch, "--gpus-per-worker", "1", *worker], **options) as launcher:
         try:
             invitation = next(line for line in launcher.stdout if "kvstore-server join" in line)

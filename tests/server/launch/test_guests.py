@@ -8,7 +8,7 @@ from kvstore.network.messages import Attend, Orders
 from kvstore.server.launch.guests import NO_PLACE, Guests
 from kvstore.server.launch.plan import Plan
 
-PLAN = Plan(command=("true",), workers=3, servers=1, elsewhere=2, restarts=1, env={"KVSTORE_SNAPSHOT_DIR": "saved"})
+PLAN = Plan(command=("true",), workers=3, servers=1, elsewhere=2, restarts=1, env={"KVSTORE_CHECKPOINT_DIR": "saved"})
 
 
 def arrived(nodes: str, plan: Plan = PLAN) -> Guests:

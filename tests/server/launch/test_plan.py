@@ -137,7 +137,7 @@ def test_replaced_workers_need_rounds_that_go_on_without() -> None:
         ({"servers": 0}, ConfigError, "servers is 0"),
         ({"min_workers": 4}, ConfigError, "min_workers is 4, but the job has 3 workers"),
         ({"min_workers": 1, "gossip": True, "servers": 0}, ConfigError, "a gossip job always goes on"),
-        ({"elsewhere": 4}, ConfigError, "elsewhere is 4, but the job has 3 workers"),
+        ({"elsewhere": 4}, ConfigError, "remote_workers is 4, but the job has 3 workers"),
         ({"gossip": True}, ConfigError, "servers is 2, but a gossip job has none"),
         ({"command": ()}, ConfigError, "kvstore-server launch"),
         ({"command": ("no-such-program",)}, ConfigError, "no-such-program"),

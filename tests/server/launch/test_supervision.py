@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.launchers.supervised import Share
 from kvstore.network.messages import Exited
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
@@ -29,7 +30,7 @@ def report(process: Process, code: int, replaced: bool = False) -> Exited:
 def running(restarts: int = 0, snapshots: str = "", **settings: Any) -> Supervision:
     """A job of two workers and a server that runs since time 0. `settings`: of its `Plan`."""
     fields = {"servers": 1, "grace": 5.0, "drain": 4.0, "notice": 17.0, **settings}
-    plan = Plan(command=("true",), workers=2, restarts=restarts, env={"KVSTORE_SNAPSHOT_DIR": snapshots}, **fields)
+    plan = Plan(command=("true",), workers=2, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": snapshots}, **fields)
     supervision = Supervision(plan, restarts)
     for process in (SCHED, *plan.others):
         supervision.started(process, 0.0)
@@ -209,7 +210,7 @@ def test_running_job(name: str) -> None:
 def test_a_process_that_stood_still_is_to_blame_not_who_lost_it() -> None:
     supervision = running()
     supervision.exited(W1, 1, 40.0, suspended=[S0])
-    assert supervision.verdict == "server 0 stood still, stopped by a signal; then worker 1 exited with code 1"
+    assert supervision.verdict == "server 0 was suspended by a signal; then worker 1 exited with code 1"
     assert supervision.exit_code == 1
     supervision = running()
     supervision.exited(W1, -9, 40.0, suspended=[S0])
@@ -285,7 +286,7 @@ def test_gossip_job_outlasts_workers_that_fail() -> None:
     supervision = running(gossip=True, servers=0)
     assert play(supervision, ("exited", W1, -9, 1.0)) == [
         report(W1, -9),
-        Say("worker 1 was killed by SIGKILL; the others go on"),
+        Say("worker 1 was killed by SIGKILL; the others continue"),
     ]
     assert (supervision.phase, supervision.verdict) == (Phase.RUNNING, "")
     play(supervision, ("exited", W0, 3, 50.0))
@@ -305,13 +306,13 @@ def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
     supervision = running(restarts=1, gossip=True, servers=0)
     assert play(supervision, ("exited", W1, -9, 1.0)) == [
         report(W1, -9, replaced=True),
-        Say("worker 1 was killed by SIGKILL; starting another in its place"),
+        Say("worker 1 was killed by SIGKILL; starting a replacement"),
         Restart(W1),
     ]
     supervision.started(W1, 1.0)
     assert play(supervision, ("exited", W0, 3, 2.0)) == [
         report(W0, 3),
-        Say("worker 0 exited with code 3; the others go on. The job has used up --restarts 1"),
+        Say("worker 0 exited with code 3; the others continue. The job has used up --max-restarts 1"),
     ]
     play(supervision, ("exited", W1, 0, 3.0), ("exited", SCHED, 0, 4.0))
     assert (supervision.exit_code, supervision.verdict) == (3, "worker 0 exited with code 3"), (
@@ -326,7 +327,7 @@ def test_job_ends_once_fewer_than_its_least_number_of_workers_are_left() -> None
     assert supervision.verdict == "worker 1 was killed by SIGKILL; fewer than 2 workers are left"
     supervision = running(restarts=1, min_workers=2)
     play(supervision, ("exited", W1, -9, 1.0), ("started", W1, 1.0), ("exited", W1, -9, 9.0))
-    assert (supervision.phase, supervision.advice) == (Phase.GRACE, ". The job has used up --restarts 1")
+    assert (supervision.phase, supervision.advice) == (Phase.GRACE, ". The job has used up --max-restarts 1")
 
 
 # name: (processes that end, with exit code and those that stand still, whether the job starts again)
@@ -350,7 +351,7 @@ def test_job_with_snapshots_starts_again_without_what_it_needs(lost: str) -> Non
     assert supervision.again == again
     if again:
         (told,) = actions
-        assert isinstance(told, Say) and told.text.endswith("; the whole job starts again")
+        assert isinstance(told, Say) and told.text.endswith("; restarting the job")
         assert (supervision.phase, supervision.restarts) == (Phase.OVER, 0), "at once"
 
 
@@ -386,7 +387,7 @@ def test_worker_that_fails_after_it_has_left_is_missed_by_nobody(restarts: int) 
 def test_the_scheduler_of_a_job_with_servers_is_replaced() -> None:
     supervision = running(restarts=1)
     assert play(supervision, ("exited", SCHED, -9, 1.0)) == [
-        Say("scheduler was killed by SIGKILL; starting another in its place"),
+        Say("scheduler was killed by SIGKILL; starting a replacement"),
         Restart(SCHED),
     ]
     supervision.started(SCHED, 1.1)
@@ -394,20 +395,23 @@ def test_the_scheduler_of_a_job_with_servers_is_replaced() -> None:
     assert (supervision.phase, supervision.restarts) == (Phase.RUNNING, 0)
     play(supervision, ("exited", SCHED, -9, 3.0))
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137), "no restart is left"
-    assert supervision.advice == ". The job has used up --restarts 1"
+    assert supervision.advice == ". The job has used up --max-restarts 1"
 
 
 def test_no_restart_is_left_or_somebody_ends_the_job() -> None:
     supervision = running(snapshots="saved")
     assert play(supervision, ("exited", S0, -9, 1.0)) == [report(S0, -9)]
-    assert not supervision.again and "--restarts N, such a job goes on" in supervision.advice
+    assert not supervision.again and "--max-restarts N, the job resumes" in supervision.advice
     supervision = running(restarts=1, snapshots="saved")
     play(supervision, ("exited", S0, -9, 1.0), ("signalled", INT, 1.1))
     assert (supervision.again, supervision.exit_code, supervision.verdict) == (False, 130, "stopped by SIGINT")
 
 
 def test_advice_is_for_jobs_with_servers() -> None:
-    advice = {S0: "--snapshot-dir DIR and --restarts N, such a job starts again", SCHED: "--restarts N, another one"}
+    advice = {
+        S0: "--checkpoint-dir DIR and --max-restarts N, the job resumes",
+        SCHED: "--max-restarts N, it is replaced",
+    }
     for process in (S0, SCHED, W0):
         supervision = running()
         supervision.exited(process, -9, 1.0)
@@ -442,7 +446,7 @@ def test_nobody_is_replaced_in_a_job_that_is_over() -> None:
 def test_a_job_starts_again_for_a_server_that_runs_but_cannot_be_reached() -> None:
     supervision = running(restarts=1, snapshots="saved")
     supervision.lost_servers = [S0]
-    text = "the scheduler could not reach server 0; then worker 1 exited with code 1; the whole job starts again"
+    text = "the scheduler could not reach server 0; then worker 1 exited with code 1; restarting the job"
     assert supervision.exited(W1, 1, 40.0) == [Say(text)]
     assert (supervision.again, supervision.restarts) == (True, 0)
 
@@ -464,3 +468,29 @@ def test_an_outage_of_links_uses_up_no_restart(restarts: int) -> None:
     for worker in (W0, W1):
         assert (Restart(worker) in supervision.failed_elsewhere(worker, 1, 40.0, was_cut_off=True)) == bool(restarts)
     assert supervision.restarts == restarts
+
+
+# --- workers of another launcher --------------------------------------------------------------------------------------
+
+
+def test_under_another_launcher_the_scheduler_is_replaced_and_a_lost_server_ends_the_job() -> None:
+    supervision = running(2, "saved", share=Share(True, (0,)))
+    assert supervision.tick(1000.0) == [] and supervision.takes_workers
+    assert Restart(SCHED) in supervision.exited(SCHED, -9, 1001.0)
+    supervision.started(SCHED, 1001.0)
+    assert supervision.takes_workers
+    server = Process(Role.SERVER, 0)
+    told, said = supervision.exited(server, -9, 1002.0)
+    assert told == report(server, -9) and "will resume from its last checkpoint" in said.text
+    assert (supervision.phase, supervision.again, supervision.takes_workers) == (Phase.GRACE, False, False)
+
+
+def test_a_supervisor_without_the_scheduler_reports_its_servers() -> None:
+    plan = Plan(command=(), workers=2, servers=4, share=Share(False, (1, 3)))
+    supervision, (first, second) = Supervision(plan), plan.others
+    for process in plan.others:
+        supervision.started(process, 0.0)
+    supervision.running()
+    assert supervision.exited(first, -9, 1.0)[0] == report(Process(Role.SERVER, 1), -9)
+    assert supervision.abandoned(signal.SIGKILL) == [report(second, -9)]
+    assert (supervision.phase, supervision.kills) == (Phase.OVER, True)

@@ -32,10 +32,10 @@ def test_a_job_serves_its_numbers_and_writes_a_trace(tmp_path: Path) -> None:
     trace = tmp_path / "job.json.gz"
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    options = ["-n", "1", "--page", str(port), "--env", f"KVSTORE_TRACE={trace}", "--env", "KVSTORE_HEARTBEAT=0.2"]
+    options = ["-n", "1", "--dashboard", str(port), "--env", f"KVSTORE_TRACE={trace}", "--env", "KVSTORE_HEARTBEAT=0.2"]
     program = [sys.executable, str(tmp_path / "train.py"), f"http://127.0.0.1:{port}"]
     output = run("-m", "kvstore.server", "launch", *options, "--", *program)
-    assert f"watch the job at http://127.0.0.1:{port}/?token=" in output
+    assert f"dashboard at http://127.0.0.1:{port}/?token=" in output
     rows = defaultdict(list)
     for event in json.loads(gzip.decompress(trace.read_bytes()))["traceEvents"]:
         rows[event["ph"], event["pid"]].append(event)

@@ -180,7 +180,7 @@ def hold() -> Any:
 
 def test_r44_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> None:
     root, *ports = free_ports(21)
-    options = ["--page", "off", "--port", str(root), "--server-env", f"KVSTORE_PORT={ports[0]}-{ports[-1]}"]
+    options = ["--dashboard", "off", "--port", str(root), "--server-env", f"KVSTORE_PORT={ports[0]}-{ports[-1]}"]
     with (
         run_job.start(hold, workers=1, servers=2, env=ENV, options=options) as fixed,
         run_job.start(hold, workers=1, servers=1, env=ENV) as free,

@@ -50,7 +50,7 @@ if TYPE_CHECKING:  # of the prelude that every worker's script begins with
 
 FLOOD = 100_000
 """At least so many frames are sent to each port."""
-NO_PAGE = ["--page", "off"]
+NO_PAGE = ["--dashboard", "off"]
 ENV = {"KVSTORE_TRANSPORT": "tcp", "KVSTORE_CHUNK_ELEMENTS": "64"}
 
 
@@ -227,7 +227,7 @@ def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, 
 def test_the_port_for_workers_elsewhere_stands_the_same(run_job: Any, tmp_path: Path) -> None:
     messages = hostile_messages("", tmp_path / "executed", seed=1)
     messages += [[bytes(Wire().encode(Attend(run=1, code=-9, leaves=leaves))[0])] for leaves in (False, True)]
-    env, options = {**ENV, "KVSTORE_SECRET": user_secret()}, [*NO_PAGE, "--elsewhere", "1", "--host", "127.0.0.1"]
+    env, options = {**ENV, "KVSTORE_SECRET": user_secret()}, [*NO_PAGE, "--remote-workers", "1", "--host", "127.0.0.1"]
     with run_job.start(train_beside_strangers, workers=2, servers=1, env=env, options=options) as job:
         launcher, deadline = psutil.Process(job.process.pid), time.monotonic() + 60
         while not (invitation := re.search(r"kvstore-server (join .*)\n", (job.folder / "output").read_text())):

@@ -36,7 +36,7 @@ def train_500_steps(dies: int) -> list[Any]:
 
 @pytest.mark.parametrize("dies", [0, 1])
 def test_launch_replaces_a_worker_of_a_job_with_servers(run_job: Any, dies: int) -> None:
-    found = run_job(train_500_steps, 3, 2, args={"dies": dies}, options=("--restarts", "1")).ok()
+    found = run_job(train_500_steps, 3, 2, args={"dies": dies}, options=("--max-restarts", "1")).ok()
     assert [rank for rank, *_ in found] == [0, 1, 2]
     assert [first >= 25 for _, first, *_ in found] == [rank == dies for rank in range(3)]
     assert [rounds for _, _, rounds, *_ in found] == [100] * 3
@@ -75,7 +75,7 @@ def save_and_load() -> list[float]:
 
 
 def test_the_others_save_and_load_after_rank_0_was_replaced(run_job: Any) -> None:
-    (last,), *others = run_job(save_and_load, 3, 1, options=("--restarts", "1")).ok()
+    (last,), *others = run_job(save_and_load, 3, 1, options=("--max-restarts", "1")).ok()
     for saved, loaded, value in others:
         assert saved == loaded < -60
         assert value == last, "who came later ends after the same round"
@@ -95,7 +95,7 @@ def train_5_rounds() -> list[Any]:
 
 
 def test_worker_that_dies_at_the_very_end_is_replaced_too(run_job: Any) -> None:
-    found = run_job(train_5_rounds, 2, 2, options=("--restarts", "1")).ok()
+    found = run_job(train_5_rounds, 2, 2, options=("--max-restarts", "1")).ok()
     assert found == [[False, 5, -10.0], [True, 5, -10.0]]
 
 
@@ -115,13 +115,13 @@ def train_meanwhile() -> list[Any]:
 
 
 def test_a_lost_scheduler_is_replaced_while_rounds_go_on(run_job: Any) -> None:
-    with run_job.start(train_meanwhile, 2, 2, options=("--restarts", "1")) as job:
+    with run_job.start(train_meanwhile, 2, 2, options=("--max-restarts", "1")) as job:
         job.wait_for("waiting0"), job.wait_for("waiting1")
         job.processes("scheduler")[0].kill()
         job.tell("killed")
         result = job.finish()
     assert result.ok() == [[False, 28.0]] * 2
-    assert "scheduler was killed by SIGKILL; starting another in its place" in result.output
+    assert "scheduler was killed by SIGKILL; starting a replacement" in result.output
 
 
 def train_in_a_block() -> None:
@@ -149,11 +149,11 @@ def test_failure_in_a_block_and_a_crash_after_it(run_job: Any) -> None:
     """Who fails in a `with` block has not left in good order; who crashes after it is not missed."""
     folder = str(run_job.root / "saved")
     job = run_job(
-        train_in_a_block, 2, 1, options=("--restarts", "3", "--snapshot-dir", folder, "--snapshot-every", "6")
+        train_in_a_block, 2, 1, options=("--max-restarts", "3", "--checkpoint-dir", folder, "--checkpoint-every", "6")
     )
     told = {path.name for path in (run_job.root / "job0").glob("best-*")}
     assert told == {"best-4-of-0-True", "best-4-of-1-False"}, job.output
-    assert "worker 0 exited with code 1; starting another in its place" in job.output
+    assert "worker 0 exited with code 1; starting a replacement" in job.output
     assert job.code == 128 + 11
     assert "was killed by SIGSEGV after it had left the job" in job.output.splitlines()[-2]
     assert "starts again" not in job.output

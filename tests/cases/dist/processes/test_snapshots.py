@@ -64,13 +64,13 @@ def train(steps: int, killed_at: int = -1, codec: str = "") -> dict[str, Any]:
 
 def test_the_launcher_starts_a_job_again_that_lost_a_server(run_job: Any) -> None:
     uninterrupted, _ = run_job(train, args={"steps": 16, "codec": "2bit"}, env=CHUNKS).ok()
-    options = ["--snapshot-every", "5", "--restarts", "1"]
+    options = ["--checkpoint-every", "5", "--max-restarts", "1"]
     with run_job.start(train, args={"steps": 16, "killed_at": 12, "codec": "2bit"}, env=CHUNKS, options=options) as job:
         job.wait_for("waiting0"), job.wait_for("waiting1")
         job.processes("server")[-1].kill()
         result = job.finish()
-    assert "server 1 was killed by SIGKILL; the whole job starts again" in result.output
-    found = re.search(r"going on from the snapshot of round 10 in (\S+); the rounds since then", result.output)
+    assert "server 1 was killed by SIGKILL; restarting the job" in result.output
+    found = re.search(r"resuming from the \w+ of round 10 in (\S+); later rounds", result.output)
     assert found and not Path(found[1]).exists(), "the job was given no folder, and needs its own no more"
     for found in result.ok():
         assert (found["first"], found["digests"]) == (10, uninterrupted["digests"][10:])
@@ -80,7 +80,7 @@ def test_a_killed_job_goes_on_bit_for_bit(run_job: Any) -> None:
     uninterrupted, _ = run_job(train, args={"steps": 16}, env=CHUNKS).ok()
     folder, damaged = run_job.root / "snapshots", run_job.root / "damaged"
 
-    options = ["--snapshot-dir", str(folder), "--snapshot-every", "5"]
+    options = ["--checkpoint-dir", str(folder), "--checkpoint-every", "5"]
     with run_job.start(train, args={"steps": 16, "killed_at": 12}, env=CHUNKS, options=options) as job:
         job.wait_for("waiting0"), job.wait_for("waiting1")
         launcher = psutil.Process(job.process.pid)
@@ -93,7 +93,7 @@ def test_a_killed_job_goes_on_bit_for_bit(run_job: Any) -> None:
     (alone,) = run_job(train, workers=1, args={"steps": 0}, env=CHUNKS, options=["--resume", str(folder)]).ok()
     assert alone == {"first": 10, "state": {"step": 10, "epoch": "third"}, "digests": [uninterrupted["digests"][10]]}
 
-    options = ["--snapshot-dir", str(folder), "--resume", str(folder)]
+    options = ["--checkpoint-dir", str(folder), "--resume", str(folder)]
     for result in run_job(train, servers=3, args={"steps": 16}, env=CHUNKS, options=options).ok():
         assert result["first"] == 10
         assert result["digests"] == uninterrupted["digests"][10:]

@@ -1,4 +1,7 @@
-"""Runs a whole job on this machine: `kvstore-server launch`. `supervision` decides, and this module acts.
+"""The supervisor: runs the scheduler and servers of a job under every launcher. `supervision` decides, this acts.
+
+It opens the dashboard, chooses the checkpoint to resume from, starts the processes and replaces those that fail. Under
+`kvstore-server launch` it runs the workers too; under torchrun, Slurm and Ray it is a process of its own (`external`).
 
 One thread waits for everything: output of the processes, their ends, signals, time. Every process leads a session of
 its own, so that a Ctrl-C reaches the launcher only, which passes it on, and so that the process's own children can be
@@ -10,32 +13,44 @@ from __future__ import annotations
 import os
 import selectors
 import shlex
+import shutil
 import signal
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from multiprocessing.connection import Connection
 
-from kvstore.config import REQUIRED_FOR_GOSSIP, environment_of, read_config
-from kvstore.errors import KVStoreError
+import msgspec
+
+from kvstore.config import ENVIRONMENT, REQUIRED_FOR_GOSSIP, environment_of, read_config
+from kvstore.errors import JoinError, KVStoreError
 from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
+from kvstore.launchers.supervised import Answer
+from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.messages import Attend, Exited
 from kvstore.server.launch.guests import Guest, Guests, Reception
 from kvstore.server.launch.output import Lines, Process, Sink, prefix
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
+from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals
 from kvstore.server.scheduler.process import State
 from kvstore.server.tables import remark
-from kvstore.terms import Role
+from kvstore.terms import Failure, Role
 
 TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
 ANSWER = 3.0
 """Seconds that the scheduler has to say whether a worker had left; longer than it takes to end."""
+HANDOVER = 0.5
+"""Seconds that the scheduler has to confirm the loss of this machine's servers before they are stopped."""
+LONGEST_TMPDIR = 70
+"""Bytes of a TMPDIR in which the path of a server's socket still fits into the system's limit of 107."""
 SCHEDULER = Process(Role.SCHEDULER, 0)
 WANTS_TORCHRUN = b"environment variable RANK expected, but not set"
 """PyTorch's error in a program that needs torchrun. We do not set torchrun's variables, because Hugging Face's Trainer
@@ -43,41 +58,74 @@ would then exchange all gradients itself."""
 ENDS = "the job ends: "
 
 
-def launch(
-    plan: Plan, *, out: int = 1, err: int = 2, connect: Callable[[str, str], SchedulerLink] | None = None
+def supervise(
+    plan: Plan,
+    *,
+    out: int = 1,
+    err: int = 2,
+    connect: Callable[[str, str], SchedulerLink] | None = None,
+    adapter: Connection | None = None,
 ) -> int:
     """Run the plan's job to its end; when this returns or raises, no process of the job is left.
 
-    With restarts and snapshots, a job that lost a server is started again, as another job.
+    With restarts and checkpoints, a job that lost a server is started again, as another job.
 
     Args:
-        out, err: file descriptors that take the processes' output and the launcher's own remarks.
+        out, err: file descriptors that take the processes' output and the supervisor's own messages.
         connect: opens a link to the scheduler, given its endpoint and the job id; by default with the job's settings.
+        adapter: the connection to `Supervised`, for a plan with a `share`.
 
     Returns:
         0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped
-        the launcher (130 for Ctrl-C), or 1 if the job could not start. A last line on `err` says which.
+        the supervisor (130 for Ctrl-C), or 1 if the job could not start. A last line on `err` says which.
+
+    Raises:
+        ConfigError, CheckpointError: the dashboard's port or the checkpoint directory cannot be used.
     """
     config = read_config(plan.environment(SCHEDULER, plan.port, os.environ), required=REQUIRED_FOR_GOSSIP)
-    connect = connect or partial(SchedulerLink, config=config)
-    sinks, supervision = (Sink(out), Sink(err)), Supervision(plan, plan.restarts)
-    reception = Reception(config) if plan.elsewhere else None
-    farewell = 1, "the job's launcher has failed"
-    with caught_signals() as caught:
+    connect = connect or partial(SchedulerLink, config=config, first=plan.has_scheduler)
+    sinks, farewell = (Sink(out), Sink(err)), (1, "the job's launcher has failed")
+    with ExitStack() as stack:
+        if plan.has_scheduler:
+            plan = _resumed(plan, sinks[1])
+        if plan.has_scheduler and plan.dashboard is not None:
+            page = stack.enter_context(Address.at(plan.dashboard))
+            _say(sinks[1], f"dashboard at {page.url}")
+            plan = replace(plan, page=page)
+        endpoint = "" if plan.has_scheduler else scheduler_endpoint(config)
+        supervision, caught = Supervision(plan, plan.restarts), stack.enter_context(caught_signals())
+        reception = Reception(config) if plan.elsewhere else None
         try:
             while True:
-                port = _Launch(supervision, *sinks, connect, caught, reception).run()
+                port = _Launch(supervision, *sinks, connect, caught, reception, adapter).run(endpoint)
                 if not supervision.again:
                     stopped = supervision.exit_code, ENDS + supervision.verdict
                     farewell = stopped if supervision.cut_short else (0, "")
                     return supervision.exit_code
-                from kvstore.server.launch.snapshots import from_last_snapshot  # needs NumPy
-
-                plan = from_last_snapshot(replace(plan, port=port) if reception else plan)  # guests know this port
+                # Remote workers know the port. A new id keeps the checkpoint files of the two jobs apart.
+                plan = _resumed(replace(plan, port=port if reception else plan.port, job=new_job()), sinks[1])
+                if not plan.env.get(ENVIRONMENT["resume"]):
+                    _say(sinks[1], "there is no checkpoint yet; starting from scratch")
                 supervision = Supervision(plan, supervision.restarts)
         finally:
             if reception is not None:
                 reception.close(*farewell)
+
+
+def _resumed(plan: Plan, err: Sink) -> Plan:
+    """Return the plan with the checkpoint that its next start resumes from, if there is one."""
+    if not plan.snapshots:
+        return plan
+    from kvstore.launchers.resume import find_starting_point  # needs NumPy
+
+    start = find_starting_point(plan.snapshots, plan.resume)
+    if start.resume:
+        _say(err, f"resuming from {start.description}; later rounds will be repeated")
+    return replace(plan, env={**plan.env, **environment_of(snapshot_dir=start.directory, resume=start.resume)})
+
+
+def _say(err: Sink, text: str) -> None:
+    err.write(f"{remark(text)}\n".encode(errors="replace"))
 
 
 class _Launch:
@@ -89,6 +137,7 @@ class _Launch:
         connect: Callable[[str, str], SchedulerLink],
         signals: list[int],
         reception: Reception | None,
+        adapter: Connection | None,
     ) -> None:
         self.plan, self.supervision, self.signals = supervision.plan, supervision, signals
         self.out, self.err, self.connect, self.reception = out, err, connect, reception
@@ -96,29 +145,38 @@ class _Launch:
         self.children: dict[Process, subprocess.Popen[bytes]] = {}  # the latest process in each place
         self.started: list[subprocess.Popen[bytes]] = []  # all of them, with those that were replaced
         self.port = self.plan.port
-        self.wants_torchrun = False
+        self.wants_torchrun = self.told_verdict = False
         self.streams: dict[int, tuple[Lines, Sink]] = {}
         self.selector = selectors.DefaultSelector()
         for sink in (out, err):
             sink.interrupted = lambda: bool(self.signals) or self.supervision.interrupted
+        self.adapter, self.parent = adapter, os.getppid()
+        # Another launcher's workers carry the job id too, so there only our own process groups are ended.
+        self.mark = new_job() if self.plan.share else self.plan.job
         try:
-            self.guard = guard.Guard(self.plan.job)
+            # The servers' TMPDIR, so that a killed one leaves nothing behind.
+            is_long = len(tempfile.gettempdir().encode()) > LONGEST_TMPDIR
+            self.scratch = tempfile.mkdtemp(prefix="kv-", dir="/tmp" if is_long else None)
+            self.guard = guard.Guard(self.mark, self.scratch)
         except OSError as error:
             raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
 
-    def run(self) -> int:
-        """Run the job to its end; return the port that its scheduler had."""
+    def run(self, endpoint: str) -> int:
+        """Run the job to its end; return its scheduler's port. `endpoint`: the scheduler's, if it runs elsewhere."""
         try:
-            self._start_scheduler()
+            if endpoint:
+                self._start_others(endpoint)
+            else:
+                self._start_scheduler()
             while self.supervision.phase is not Phase.OVER:
                 self._wait(TICK)
                 self._look()
             if self.reception and self.supervision.again:
-                self.reception.halt(run=0, text=f"{self.supervision.verdict}; the whole job starts again")
+                self.reception.halt(run=0, text=f"{self.supervision.verdict}; restarting the job")
         finally:
             self._clean_up()
         self._take_signals()  # a job that was interrupted meanwhile does not start again
-        if self.supervision.verdict and not self.supervision.again:
+        if self.supervision.verdict and not self.supervision.again and not self.told_verdict:
             self._say(self.supervision.verdict + self.supervision.advice)
             if self.wants_torchrun:
                 self._say(
@@ -135,9 +193,9 @@ class _Launch:
             self._start(SCHEDULER, ("--ready-fd", str(writing)), (writing,))
         finally:
             os.close(writing)
-        self.selector.register(reading, selectors.EVENT_READ, lambda: self._start_others(reading))
+        self.selector.register(reading, selectors.EVENT_READ, lambda: self._read_endpoint(reading))
 
-    def _start_others(self, reading: int) -> None:
+    def _read_endpoint(self, reading: int) -> None:
         """The scheduler has told its endpoint in one line, or it has ended, which `_look` sees."""
         endpoint = os.read(reading, 4096).decode(errors="replace").strip()
         self.selector.unregister(reading)
@@ -154,22 +212,29 @@ class _Launch:
             self.reception.guests.open(self.plan)
             if self.reception.guests.running < self.plan.elsewhere:
                 self._say(self.plan.invitation(self.port, self.reception.port, os.environ))
+        self._start_others(endpoint)
+
+    def _start_others(self, endpoint: str) -> None:
         for process in self.plan.others:
             if self.supervision.phase is Phase.STARTING:  # else it is being stopped
                 self._start(process)
         if self.supervision.phase is Phase.STARTING:
             self.link = self.connect(endpoint, self.plan.job)
             self.supervision.running()
+            if self.adapter is not None:
+                self.selector.register(self.adapter, selectors.EVENT_READ, partial(self._hear_adapter, self.adapter))
+                self._answer_adapter(self.adapter)
 
     def _start(self, process: Process, more: Iterable[str] = (), fds: tuple[int, ...] = ()) -> None:
         pipe = subprocess.PIPE if self.plan.prefixed else None
         terminal = environment_of(progress="bar") if self.err.colour else {}  # the child sees only a pipe
         if process == SCHEDULER and self.plan.page is not None:
             fds = (*fds, self.plan.page.listener.fileno())
+        scratch = {"TMPDIR": self.scratch} if process.role is Role.SERVER else {}
         try:
             child = subprocess.Popen(
                 [*self.plan.argv(process), *more],
-                env=terminal | self.plan.environment(process, self.port, os.environ),
+                env=terminal | self.plan.environment(process, self.port, os.environ | scratch),
                 stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe,
                 start_new_session=True, pass_fds=fds,
             )  # fmt: skip
@@ -207,6 +272,8 @@ class _Launch:
     def _look(self) -> None:
         self._take_signals()
         now = time.monotonic()
+        if self.adapter is not None and os.getppid() != self.parent:  # its forked children may keep the connection open
+            self._act(self.supervision.abandoned(signal.SIGKILL))
         if (self.out.broken or self.err.broken) and not self.supervision.verdict:
             self._act(self.supervision.signalled(signal.SIGPIPE, now))
         ends = [(process, exit_code(self.children[process])) for process in self.supervision.alive]
@@ -222,6 +289,28 @@ class _Launch:
             self.supervision.guests = self.reception.guests.running
         self._act(self.supervision.tick(now))
 
+    def _hear_adapter(self, adapter: Connection) -> None:
+        """The adapter reports a replaced worker, or has died."""
+        try:
+            rank = int(adapter.recv_bytes())
+        except (EOFError, OSError):
+            self.selector.unregister(adapter)
+            self._act(self.supervision.abandoned(signal.SIGKILL))
+            return
+        if self.supervision.takes_workers:
+            self._act([Exited(role=Role.WORKER, rank=rank, code=1, replaced=True)])
+            for _ in range(2):  # a scheduler that ends because it cannot replace the worker may still answer once
+                self._states()
+            self._look()
+        self._answer_adapter(adapter)
+
+    def _answer_adapter(self, adapter: Connection) -> None:
+        resume = self.plan.env.get(ENVIRONMENT["resume"], "")
+        settings = {"root_port": self.port, "snapshot_dir": self.plan.snapshots, "resume": resume}
+        failure = None if self.supervision.takes_workers else Failure.of(JoinError("the job is over"))
+        with suppress(OSError):  # it has died, which `_hear_adapter` sees
+            adapter.send_bytes(msgspec.json.encode(Answer(settings, failure)))
+
     def _ended_elsewhere(self, guests: Guests, guest: Guest, told: Attend, now: float) -> None:
         if guest.rank is None or self.supervision.again:
             return
@@ -235,7 +324,7 @@ class _Launch:
             )
             for action in actions:
                 if isinstance(action, Restart):  # the last action
-                    guests.start(guest, f"{ended(process, told.code)}; starting another in its place")
+                    guests.start(guest, f"{ended(process, told.code)}; starting a replacement")
                     return
                 # A newcomer to a gossip job has a rank there that we do not know, so the scheduler is not told.
                 if process.rank < self.plan.workers or not isinstance(action, Exited):
@@ -259,7 +348,7 @@ class _Launch:
         """
         deadline, runs = time.monotonic() + ANSWER, True
         while self.link and runs and time.monotonic() < deadline:
-            runs = exit_code(self.children[SCHEDULER]) is None
+            runs = not self.plan.has_scheduler or exit_code(self.children[SCHEDULER]) is None
             if (status := self.link.ask(TICK)) is not None:
                 if all(p.state == State.JOINING for p in status.processes):
                     return dict.fromkeys(range(self.plan.workers), State.JOINING)
@@ -282,17 +371,20 @@ class _Launch:
                         guard.send(-self.children[process].pid, number)
                 case Say(text):
                     self._say(text)
+                    self.told_verdict |= bool(self.plan.share and self.supervision.verdict)
                 case Restart(process):
                     self._start(process)
 
     def _say(self, text: str) -> None:
-        self.err.write(f"{remark(text)}\n".encode(errors="replace"))
+        _say(self.err, text)
 
     # --- ending ---------------------------------------------------------------------------------------------------
 
     def _clean_up(self) -> None:
         """End what is left of the job, and show the rest of its output."""
-        job, groups = self.plan.job, [child.pid for child in self.started]
+        if self.plan.share and self.link and self.supervision.exit_code:
+            self.link.ask(HANDOVER)  # its answer shows that it has passed on which servers are lost
+        job, groups = self.mark, [child.pid for child in self.started]
         hurries = self.supervision.kills or self.supervision.phase is not Phase.OVER  # or an exception is on its way
         known = {self.children[process].pid for process in self.supervision.alive}
         if not self.supervision.workers and (survivors := guard.survivors(job, groups) - known):
@@ -312,6 +404,7 @@ class _Launch:
             for stream in (child.stdout, child.stderr):
                 if stream is not None:
                     stream.close()
+        shutil.rmtree(self.scratch, ignore_errors=True)
         self.guard.dismiss()
         if self.link is not None:
             self.link.close()

@@ -25,10 +25,11 @@ WAITING = "import signal; print('ready', flush=True); signal.pause()"
 DRIVER = """
 import json, signal, sys
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.launcher import launch
+from kvstore.server.launch.supervisor import supervise
 settings = {name: tuple(value) if isinstance(value, list) else value for name, value in json.loads(sys.argv[1]).items()}
+del settings["gpus"]  # the default, which JSON has turned into a dictionary
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # which nohup leaves ignored
-sys.exit(launch(Plan(**settings)))
+sys.exit(supervise(Plan(**settings)))
 """
 
 

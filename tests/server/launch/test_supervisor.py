@@ -18,8 +18,8 @@ import pytest
 
 from kvstore.launchers.link import SchedulerLink
 from kvstore.network.messages import Exited, Status
-from kvstore.server.launch.launcher import launch
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.supervisor import supervise
 from kvstore.terms import Role
 
 Planner: TypeAlias = Callable[..., Plan]
@@ -58,7 +58,7 @@ class Result:
         self.links: list[Link] = []
         out, err = tmp_path / f"{plan.job}.out", tmp_path / f"{plan.job}.err"
         with out.open("wb") as out_file, err.open("wb") as err_file:
-            self.code = launch(plan, out=out_file.fileno(), err=err_file.fileno(), connect=self._link(plan.workers))
+            self.code = supervise(plan, out=out_file.fileno(), err=err_file.fileno(), connect=self._link(plan.workers))
         self.out, self.err = out.read_bytes(), err.read_bytes().decode()
 
     def _link(self, workers: int) -> Callable[[str, str], Link]:
@@ -141,7 +141,7 @@ def test_killed_server(tmp_path: Path, make_plan: Planner, living: Living) -> No
     result = Result(made, tmp_path)
     assert result.code == 137
     assert result.last.startswith(
-        "kvstore-server: server 0 was killed by SIGKILL. With --snapshot-dir DIR and --restarts"
+        "kvstore-server: server 0 was killed by SIGKILL. With --checkpoint-dir DIR and --max-restarts"
     )
     assert living(made.job) == []
 

@@ -1,0 +1,76 @@
+"""The adapter for Ray, which restarts failed workers one by one. `kvstore.bindings.ray` runs it in an actor.
+
+When a rank enters again, the worker that had it has ended, and the new one replaces it while the others continue. A job
+that lost a server is over: its workers fail, and the first that Ray restarts begins a new job from the checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+
+from kvstore.config import environment_of, read_config
+from kvstore.launchers.machine import free_local_rank
+from kvstore.launchers.place import Job, Place, scheduler_address
+from kvstore.launchers.supervised import Share, Supervised
+
+MAX_RESTARTS = 10
+"""The default of KVSTORE_MAX_RESTARTS. It limits replacements of the scheduler only; Ray counts those of workers."""
+
+
+class Services:
+    """Keeps a supervisor running on this machine, from the first `enter` until all workers have left. Thread-safe."""
+
+    def __init__(self, workers: int, servers: int, address: str) -> None:
+        """Read the settings of the job from the environment. `address`: by which workers reach this machine."""
+        config = self._config = read_config(os.environ, (), num_workers=workers, num_servers=servers)
+        place = Place(0, workers, 0, host=0, hosts=0, root=address)  # number of hosts unknown; 1 would mean loopback
+        self._job: Job = {
+            "root_uri": scheduler_address(place, config), "root_port": config.root_port, "num_workers": workers,
+            "num_servers": servers, "min_workers": config.min_workers or 1,
+            "secret": config.secret or ("" if config.insecure else secrets.token_hex(16)),
+        }  # fmt: skip
+        self._supervised: Supervised | None = None
+        self._entered: set[int] = set()
+        self._places: dict[int, tuple[str, int]] = {}  # machine and local rank, by rank
+        self._lock = threading.Lock()
+
+    def enter(self, rank: int, machine: str = "") -> dict[str, str]:
+        """Return the variables for a worker on `machine`. Any earlier worker of this rank is taken to have ended.
+
+        Raises as `Supervised` does if a job has to be started.
+        """
+        with self._lock:
+            supervised = self._supervised
+            if supervised is None or not self._may_join(supervised, rank):
+                supervised = self._start_job()
+            self._entered.add(rank)
+            self._places.pop(rank, None)
+            local_rank = free_local_rank(number for where, number in self._places.values() if where == machine)
+            self._places[rank] = machine, local_rank
+            return environment_of(**self._job | supervised.settings, worker_id=rank, local_rank=local_rank)
+
+    def end(self) -> None:
+        """End the job, whether or not it is over."""
+        with self._lock:
+            if self._supervised is not None:
+                self._supervised.stop()
+
+    def _may_join(self, supervised: Supervised, rank: int) -> bool:
+        return supervised.running and (rank not in self._entered or supervised.replace_worker(rank))
+
+    def _start_job(self) -> Supervised:
+        if self._supervised is not None:
+            self._supervised.stop()
+        self._entered.clear()
+        config = self._config
+        restarts = MAX_RESTARTS if config.max_restarts is None else config.max_restarts
+        self._supervised = Supervised(
+            {**self._job, "job": secrets.token_hex(8), "max_restarts": restarts},
+            Share(scheduler=True, servers=tuple(range(config.num_servers))),
+            max(config.timeout, config.join_timeout or 0.0),
+        )
+        # The next scheduler takes the same port, where remaining workers of this job learn that it is over.
+        self._job["root_port"] = self._supervised.settings["root_port"]
+        return self._supervised

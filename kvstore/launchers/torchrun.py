@@ -1,0 +1,62 @@
+"""The adapter for torchrun. Rank 0 publishes the job in the store through which PyTorch's processes find each other."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping
+from datetime import timedelta
+from functools import cache
+from typing import Any
+
+from kvstore.config import Config
+from kvstore.errors import JoinError
+from kvstore.launchers.place import SHARED, Job, read_place, wait_for_scheduler
+
+_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
+_KEY = "gradkv"
+
+
+class Torchrun:
+    """See `Adapter`."""
+
+    MARK = "TORCHELASTIC_RUN_ID"
+    """The variable by which a worker of torchrun is recognized."""
+
+    def __init__(self, environment: Mapping[str, str]) -> None:
+        self.place = read_place(environment, _VARIABLES)
+        self.max_restarts = max(int(environment.get("TORCHELASTIC_MAX_RESTARTS", 0)), 0)
+
+    def new_job(self, config: Config) -> Job:
+        return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}
+
+    def publish(self, job: Job, config: Config, timeout: float) -> None:
+        public = job | {"secret": ""} if config.secret else job  # anyone who reaches the store can read it
+        open_store(timeout).set(_KEY, json.dumps(public))
+
+    def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        store = open_store(timeout)
+
+        def read_job() -> Job:
+            try:
+                job = json.loads(store.get(_KEY))
+            except RuntimeError as error:
+                raise JoinError(f"rank 0 started no scheduler within {timeout:g} s: did it call create?") from error
+            return {name: job[name] for name in SHARED}
+
+        return wait_for_scheduler(read_job, timeout)  # after a restart the store names the old scheduler for a moment
+
+    def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        # Under `torchrun --virtual-local-rank` every worker has local rank 0.
+        return self.place.local_rank == 0 and open_store(timeout).add(f"{_KEY}/{job['job']}/{self.place.host}", 1) == 1
+
+
+@cache  # which also keeps it open: some versions of PyTorch host it in rank 0
+def open_store(timeout: float) -> Any:
+    """Return torchrun's store. Raises JoinError if it does not answer."""
+    from torch.distributed import rendezvous
+
+    try:
+        return next(rendezvous("env://", timeout=timedelta(seconds=timeout)))[0]
+    except RuntimeError as error:
+        raise JoinError(f"the store of torchrun, at MASTER_ADDR and MASTER_PORT, does not answer: {error}") from error

@@ -1,0 +1,43 @@
+"""The supervisor's process in a job whose workers belong to torchrun, Slurm or Ray.
+
+`kvstore.launchers.supervised` starts it, with the descriptor of a connection and a `Share` as its arguments.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from multiprocessing.connection import Connection
+
+import msgspec
+
+from kvstore.config import REQUIRED_FOR_GOSSIP, read_config, set_log_level
+from kvstore.errors import KVStoreError
+from kvstore.launchers.supervised import Answer, Share
+from kvstore.server.launch.plan import plan_of
+from kvstore.server.launch.supervisor import supervise
+from kvstore.terms import Failure
+
+
+def main(descriptor: str, share: str) -> int:
+    """Supervise this machine's share of the job that the environment describes; return the exit code."""
+    with Connection(int(descriptor)) as adapter:
+        try:
+            logging.disable(logging.WARNING)  # the worker has warned of misspelt variables already
+            config = read_config(os.environ, REQUIRED_FOR_GOSSIP)
+            logging.disable(logging.NOTSET)
+            set_log_level(config.log)
+            plan = plan_of(
+                config, share=msgspec.json.decode(share, type=Share), command=(), job=config.job, prefixed=False,
+                workers=config.num_workers, servers=config.num_servers, gossip=not config.num_servers,
+                host=config.root_uri, port=config.root_port,
+            )  # fmt: skip
+            return supervise(plan, adapter=adapter)
+        except KVStoreError as error:
+            adapter.send_bytes(msgspec.json.encode(Answer(failure=Failure.of(error))))
+            return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

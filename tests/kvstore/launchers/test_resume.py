@@ -1,0 +1,55 @@
+"""Which checkpoint a job resumes from, and which directories are refused before anything starts."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.checkpoint.periodic import Snapshot, jobs_resumed, resumed, write_part
+from kvstore.errors import CheckpointError, ConfigError
+from kvstore.launchers.resume import StartingPoint, find_starting_point
+
+
+def write(directory, number=100, job="00000000", earlier=(), parts=1):
+    directory.mkdir(exist_ok=True)
+    snapshot = Snapshot(directory, number, job, parts)
+    write_part(snapshot, 0, [], {"name": "sgd", "params": {}}, {}, earlier)
+    return snapshot
+
+
+def test_a_new_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert find_starting_point("", "") == StartingPoint()
+    assert find_starting_point("a/b", "") == StartingPoint(str(tmp_path / "a/b"))
+    write(tmp_path / "a/b", parts=2)
+    assert not find_starting_point("a/b", "").resume, "half a checkpoint is none"
+
+
+def test_either_option_resumes(tmp_path):
+    snapshot = write(tmp_path)
+    (tmp_path / ".gradkv-of-a-killed-server.tmp").touch()
+    for options in ((str(tmp_path), ""), ("", str(tmp_path)), (str(tmp_path), str(tmp_path))):
+        start = find_starting_point(*options)
+        assert (start.directory, resumed(start.resume)[0]) == (str(tmp_path), snapshot)
+    assert list(tmp_path.iterdir()) == [snapshot.part(0)]
+
+
+def test_a_restart_with_the_same_options_continues_in_the_new_directory(tmp_path):
+    old, options = write(tmp_path / "old"), (str(tmp_path / "new"), str(tmp_path / "old"))
+    start = find_starting_point(*options)
+    assert resumed(start.resume)[0] == old
+    new = write(tmp_path / "new", 200, "11111111", jobs_resumed(start.resume))
+    assert resumed(find_starting_point(*options).resume)[0] == new
+
+
+def test_what_is_refused(tmp_path):
+    with pytest.raises(CheckpointError, match="holds no"):
+        find_starting_point("", str(tmp_path))
+    part = write(tmp_path).part(0)
+    write(tmp_path / "other", 200, "11111111")
+    with pytest.raises(ConfigError, match="holds round 200 of a run that does not continue"):
+        find_starting_point(str(tmp_path / "other"), str(tmp_path))
+    with pytest.raises(CheckpointError, match="cannot be used"):
+        find_starting_point(str(part), "")
+    part.write_bytes(part.read_bytes()[:-1] + b"?")
+    with pytest.raises(CheckpointError, match="holds no"):  # instead of starting from scratch
+        find_starting_point(str(tmp_path), "")

@@ -1,0 +1,116 @@
+"""How the workers of torchrun and Slurm find their job, with stand-ins for the supervisor and for torchrun's store."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections import Counter
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.config import Config
+from kvstore.errors import CheckpointError, JoinError
+from kvstore.launchers import startup, torchrun
+from kvstore.launchers.place import SHARED
+from kvstore.launchers.startup import find_adapter, launched_job
+from kvstore.launchers.supervised import Share, Supervised
+
+
+class Store:
+    """It may still have what rank 0 left there before the workers were restarted."""
+
+    def __init__(self):
+        self.jobs, self.counts = [], Counter()
+
+    def set(self, key, value):
+        self.jobs = [json.loads(value)]
+
+    def add(self, key, amount):
+        self.counts[key] += amount
+        return self.counts[key]
+
+    def get(self, key):
+        return json.dumps(self.jobs.pop(0) if len(self.jobs) > 1 else self.jobs[0]).encode()
+
+
+@pytest.fixture
+def store(monkeypatch):
+    made = Store()
+    monkeypatch.setattr(torchrun, "open_store", lambda timeout: made)
+    return made
+
+
+@pytest.fixture
+def port():
+    with socket.create_server(("127.0.0.1", 0)) as scheduler:
+        yield scheduler.getsockname()[1]
+
+
+@pytest.fixture
+def shares(monkeypatch, port):
+    """What supervisors were started for."""
+    started = []
+
+    def start(settings, share, timeout):
+        started.append(share)
+        return Mock(settings={"root_port": port, "resume": "[chosen]" if settings["snapshot_dir"] else ""})
+
+    monkeypatch.setattr(startup, "Supervised", start)
+    return started
+
+
+def of_torchrun(rank, host=0):
+    place = {"RANK": rank, "LOCAL_RANK": 0, "WORLD_SIZE": 4, "GROUP_RANK": host, "GROUP_WORLD_SIZE": 2}
+    return {"TORCHELASTIC_RUN_ID": "x", "MASTER_ADDR": "127.0.0.1", **{name: str(n) for name, n in place.items()}}
+
+
+def of_slurm(rank, host=0):
+    place = {"PROCID": rank, "LOCALID": 0, "STEP_NUM_TASKS": 2, "NODEID": host, "STEP_NUM_NODES": 2}
+    return {"SLURM_STEP_NODELIST": "127.0.0.1", **{f"SLURM_{name}": str(n) for name, n in place.items()}}
+
+
+def test_a_scheduler_that_is_gone_is_not_joined(store, port):
+    with socket.create_server(("127.0.0.1", 0)) as gone:
+        old = gone.getsockname()[1]
+    former, job = ({**dict.fromkeys(SHARED, ""), "root_uri": "127.0.0.1", "root_port": n} for n in (old, port))
+    store.jobs = [former, {**job, "PATH": "of a stranger"}]
+    assert find_adapter(of_torchrun(1)).find_job(Config(), {}, 5.0) == job
+    store.jobs = [former]
+    with pytest.raises(JoinError, match=f"cannot be reached at 127.0.0.1:{old}"):
+        find_adapter(of_torchrun(1)).find_job(Config(), {}, 0.0)
+
+
+def test_one_supervisor_a_machine_and_no_secret_in_the_store(store, shares, port, monkeypatch):
+    """All have local rank 0, as under `torchrun --virtual-local-rank`."""
+    for rank, host in ((0, 0), (3, 1), (1, 0), (2, 1)):
+        monkeypatch.setattr(os, "environ", of_torchrun(rank, host))
+        with launched_job({"secret": "known to us alone"}):
+            found = [os.environ[name] for name in ("DMLC_WORKER_ID", "DMLC_PS_ROOT_PORT", "KVSTORE_SECRET")]
+        assert found == [str(rank), str(port), "known to us alone"]
+    assert shares == [Share(True, (0,)), Share(False, (1,))]
+    assert store.jobs[0]["secret"] == ""
+
+
+@pytest.mark.parametrize("environment", [of_torchrun, of_slurm])
+def test_machines_must_share_the_checkpoint_directory(environment, store, shares, port, tmp_path, monkeypatch):
+    settings = {"checkpoint_dir": str(tmp_path), "root_port": port, "insecure": True, "timeout": 0.2}
+    monkeypatch.setattr(os, "environ", environment(0))
+    with launched_job(dict(settings)):
+        monkeypatch.setattr(os, "environ", environment(1, host=1))
+        with launched_job(dict(settings)):
+            assert os.environ["KVSTORE_RESUME"] == "[chosen]"
+    assert not list(tmp_path.iterdir())  # which is all that a machine with a disk of its own sees
+
+    store.counts.clear()
+    monkeypatch.setattr(os, "environ", environment(1, host=1))
+    with pytest.raises(CheckpointError, match="a directory that all machines share"), launched_job(dict(settings)):
+        pass
+    assert len(shares) == 2 and os.environ == environment(1, host=1)
+
+
+def test_the_supervisor_s_refusal_is_raised_in_the_worker(tmp_path):
+    settings = {"root_uri": "127.0.0.1", "root_port": 0, "num_workers": 1, "num_servers": 1, "resume": tmp_path}
+    with pytest.raises(CheckpointError, match="holds no"):
+        Supervised(settings, Share(True, (0,)), 60.0)
