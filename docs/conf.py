@@ -11,7 +11,8 @@ sys.path.insert(0, str(ROOT))
 from docs.site.reference import stand_in  # noqa: E402
 from kvstore import __version__  # noqa: E402
 
-stand_in("torch", "torch.distributed", "torch.futures", "torch.utils.weak", "transformers", "jax", "jax.numpy")
+stand_in("torch", "torch.distributed", "torch.futures", "torch.optim", "torch.optim.optimizer", "torch.utils.weak")
+stand_in("transformers", "jax", "jax.numpy")
 
 project = "gradkv"
 author = "the authors of gradkv"
