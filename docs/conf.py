@@ -13,6 +13,7 @@ from kvstore import __version__  # noqa: E402
 
 stand_in("torch", "torch.distributed", "torch.futures", "torch.optim", "torch.optim.optimizer", "torch.utils.weak")
 stand_in("transformers", "jax", "jax.numpy")
+stand_in("ray", "ray.exceptions", "ray.train", "ray.train.backend", "ray.util.scheduling_strategies")
 
 project = "gradkv"
 author = "the authors of gradkv"

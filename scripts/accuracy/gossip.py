@@ -1,4 +1,4 @@
-"""Trains a classifier on workers that exchange parts of their models, and prints the table of docs/how_to/gossip.md.
+"""Trains a classifier on workers that exchange parts of their models, and prints the table of docs/measured/gossip.md.
 
     OPENBLAS_NUM_THREADS=1 python scripts/accuracy/gossip.py --seeds 5
     OPENBLAS_NUM_THREADS=1 python scripts/accuracy/gossip.py --data fashion-mnist

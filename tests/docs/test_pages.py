@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import textwrap
 import threading
 from html.parser import HTMLParser
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 import kvstore
 from kvstore.compression import registry
 from kvstore.server.shard.node import import_modules
+from tests.docs.markdown import python_blocks
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -26,8 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def programs(page: str) -> list[str]:
     """The blocks of code of a page that import something."""
-    text = (ROOT / "docs" / page).read_text()
-    blocks = map(textwrap.dedent, re.findall(r"(?:^    .*\n|^\n)+", text, re.M))
+    blocks = python_blocks((ROOT / "docs" / page).read_text())
     return [block for block in blocks if re.search("^import ", block, re.M)]
 
 
@@ -52,7 +51,13 @@ def run_job(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_the_first_job_sums(run_job: Any) -> None:
-    assert run_job(programs("begin/start.md")[0]) == [["the sum is [3. 3. 3.]"]] * 2
+    _, code = programs("begin/start.md")  # test_torch_page.py runs the first
+    assert run_job(code) == [["the sum is [3. 3. 3.]"]] * 2
+
+
+def test_the_store_applies_compressed_gradients(run_job: Any) -> None:
+    (code,) = programs("how_to/store.md")
+    assert run_job(code) == [["0.90"]] * 2
 
 
 def test_the_residual_is_what_its_picture_shows() -> None:

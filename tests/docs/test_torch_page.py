@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import re
-import textwrap
 from pathlib import Path
 
 import pytest
 
+from tests.docs.markdown import python_blocks
 from tests.scripts.test_examples import ROOT, run_program
 
 PAGES = ("how_to/torch", "how_to/local_steps", "how_to/fsdp2", "begin/start")
 TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
-PROGRAMS = [
-    textwrap.dedent(block) for block in re.findall(r"(?:^    .*\n|^\n)+", TEXT, re.M) if "import torch" in block
-]
+PROGRAMS = [block for block in python_blocks(TEXT) if "import torch" in block]
 
 
 @pytest.mark.parametrize("number", range(8))

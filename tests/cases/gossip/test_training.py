@@ -1,4 +1,4 @@
-"""Training by gossip, all workers in one process: the script that makes the table of docs/how_to/gossip.md."""
+"""Training by gossip, all workers in one process: the script that makes the table of docs/measured/gossip.md."""
 
 from __future__ import annotations
 
