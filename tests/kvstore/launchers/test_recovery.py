@@ -51,6 +51,8 @@ def train():
             if (first, kv.rank, kv.round) == (0, 0, 2):
                 assert kill("scheduler")
                 until(lambda: 'gradkv_workers{state="live"} 2.0' in metrics())
+            if kv.round == 4:
+                kv.barrier()  # which the new scheduler serves
             if (first, kv.rank, kv.round) == (0, 0, 7):
                 until(lambda: len([*here.glob("checkpoints/round-5.*.server-*")]) == 2)
                 assert kill("server", DMLC_SERVER_ID="1")
@@ -109,15 +111,18 @@ def torchrun():
 
 
 def slurm():
+    """After the training its workers are killed, so that only their supervisors can clean up."""
+    command = [sys.executable, "-c", WORKER + "train(); os.kill(os.getpid(), 9)"]
+
     def srun(step):
         variables = {
             "SLURM_JOB_ID": str(os.getpid()), "SLURM_STEP_ID": step, "SLURM_STEP_NODELIST": "localhost",
             "SLURM_STEP_NUM_NODES": "2", "SLURM_STEP_NUM_TASKS": "2", "SLURM_LOCALID": "0", "KVSTORE_MAX_RESTARTS": "1",
         }  # fmt: skip
         with ThreadPoolExecutor() as tasks:
-            return list(tasks.map(lambda rank: run(TRAIN, **variables, SLURM_PROCID=rank, SLURM_NODEID=rank), "01"))
+            return list(tasks.map(lambda rank: run(command, **variables, SLURM_PROCID=rank, SLURM_NODEID=rank), "01"))
 
-    assert [srun("0"), srun("1")] == [[1, 1], [0, 0]]
+    assert [srun("0"), srun("1")] == [[1, 1], [-9, -9]]
 
 
 def ray():

@@ -99,31 +99,6 @@ def test_worker_that_dies_at_the_very_end_is_replaced_too(run_job: Any) -> None:
     assert found == [[False, 5, -10.0], [True, 5, -10.0]]
 
 
-def train_meanwhile() -> list[Any]:
-    """The scheduler dies after round 5. The barrier after round 10 may have to wait for another one."""
-    kv: Any = kvstore.create("dist_sync")
-    value = np.zeros(1000, np.float32)
-    kv.broadcast("w", value, out=value)
-    for round in range(15):
-        if round == 5:
-            tell(f"waiting{kv.rank}")  # noqa: F821
-            wait_for("killed")  # noqa: F821
-        if round == 10:
-            kv.barrier()
-        kv.pushpull("w", np.full(1000, round, np.float32), out=value)
-    return [kv.replaces, float(value.mean())]
-
-
-def test_a_lost_scheduler_is_replaced_while_rounds_go_on(run_job: Any) -> None:
-    with run_job.start(train_meanwhile, 2, 2, options=("--max-restarts", "1")) as job:
-        job.wait_for("waiting0"), job.wait_for("waiting1")
-        job.processes("scheduler")[0].kill()
-        job.tell("killed")
-        result = job.finish()
-    assert result.ok() == [[False, 28.0]] * 2
-    assert "scheduler was killed by SIGKILL; starting a replacement" in result.output
-
-
 def train_in_a_block() -> None:
     """Worker 0 fails at round 13 and is replaced. At the end all crash, after they have left."""
     with kvstore.create("dist_sync") as kv:
