@@ -34,7 +34,7 @@ def until(condition):
     deadline = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.02)
+        time.sleep(0.2)
 
 def metrics():
     ask = urllib.request.build_opener(urllib.request.ProxyHandler({})).open

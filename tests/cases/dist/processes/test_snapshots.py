@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 import shutil
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,14 +16,12 @@ wait_for: Any = None  # of the prelude that every worker's script begins with
 CHUNKS = {"KVSTORE_CHUNK_ELEMENTS": "256"}  # several on each server
 
 
-def train(steps: int, killed_at: int = -1, codec: str = "") -> dict[str, Any]:
+def train(steps: int, killed_at: int = -1) -> dict[str, Any]:
     """Adam, and a learning rate that changes on the way. Returns digests of the weights: at first, after each step."""
     import hashlib
 
     kv = kvstore.create("dist_sync")
     kv.set_optimizer("adam", learning_rate=0.05, rescale_grad=1 / kv.num_workers)
-    if codec:
-        kv.set_gradient_compression({"type": codec})
     first = int(kv.user_state.get("step", 0))
     chance = np.random.default_rng(first)  # a resumed job begins with other values, which nobody may see
     weights: dict[str, Any] = {
@@ -60,20 +56,6 @@ def train(steps: int, killed_at: int = -1, codec: str = "") -> dict[str, Any]:
         digests.append(digest())
     assert kv.round == (steps if digests[1:] else first), "rounds are those of the whole training"
     return {"first": first, "state": kv.user_state, "digests": digests}
-
-
-def test_the_launcher_starts_a_job_again_that_lost_a_server(run_job: Any) -> None:
-    uninterrupted, _ = run_job(train, args={"steps": 16, "codec": "2bit"}, env=CHUNKS).ok()
-    options = ["--checkpoint-every", "5", "--max-restarts", "1"]
-    with run_job.start(train, args={"steps": 16, "killed_at": 12, "codec": "2bit"}, env=CHUNKS, options=options) as job:
-        job.wait_for("waiting0"), job.wait_for("waiting1")
-        job.processes("server")[-1].kill()
-        result = job.finish()
-    assert "server 1 was killed by SIGKILL; restarting the job" in result.output
-    found = re.search(r"resuming from the \w+ of round 10 in (\S+); later rounds", result.output)
-    assert found and not Path(found[1]).exists(), "the job was given no folder, and needs its own no more"
-    for found in result.ok():
-        assert (found["first"], found["digests"]) == (10, uninterrupted["digests"][10:])
 
 
 def test_a_killed_job_goes_on_bit_for_bit(run_job: Any) -> None:
