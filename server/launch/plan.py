@@ -135,7 +135,7 @@ class Plan:
     @property
     def summary(self) -> str:
         started = ((self._here, "worker"), (len(self.others) - self._here, "server"))
-        return f"starting {' and '.join(counted(number, what) for number, what in started if number)}"
+        return f"starting {' and '.join(counted(number, what) for number, what in started if number) or 'the job'}"
 
     def argv(self, process: Process) -> list[str]:
         match process.role:
