@@ -80,7 +80,7 @@ class LocalStepsCallback(TrainerCallback):  # type: ignore[misc]  # transformers
                     "several workers on this machine each use all %d GPUs: launch them with --gpus-per-worker 1",
                     args.n_gpu,
                 )
-        self._local.keep(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
+        self._local.register_state(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
         if self._local.steps:  # the job resumed from a snapshot, or this worker replaces a lost one
             state.global_step = self._local.steps
 

@@ -77,7 +77,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_dir, snapshot_every: the checkpoint directory, '' for none, and the rounds between checkpoints; 0 for one
         every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
         checkpoint.
-    resume: a checkpoint directory that the job must resume from. The supervisor replaces it by the checkpoint it chose.
+    resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it chose.
     max_restarts: how many failures the supervisor recovers from. Default: 0, torchrun's `--max-restarts`, 10 on Ray.
     dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
     imports: modules that servers import, separated by commas, to register optimizers and codecs.

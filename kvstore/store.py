@@ -457,15 +457,15 @@ class KVStore(BaseStore):
 
     @abstractmethod
     def save(self, path: str | PathLike[str]) -> None:
-        """Write values, optimizer and its state, residuals and rounds to one file (replaced whole, or not at all).
+        """Write values, optimizer, residuals, rounds, `user_state` and registered state; whole, or not at all.
 
-        On a distributed store every rank calls it: the lowest live one writes `path`, each its residuals to
+        On a distributed store every rank calls it: the lowest live one writes `path`, each its own state to
         `path.rankN`.
         """
 
     @abstractmethod
     def load(self, path: str | PathLike[str]) -> None:
-        """Take up what `save` wrote, also with another number of servers or workers. Runs no code from the file.
+        """Restore a file of `save` or a checkpoint directory, with any number of servers or workers. Runs no code.
 
         On a distributed store every rank calls it, after `init` of the keys; rank 0 takes the values from `path`, and
         each rank what it had not sent yet from its `path.rankN`, if that is of the same save. A store of one process

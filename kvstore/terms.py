@@ -90,3 +90,7 @@ class Failure(Entry, frozen=True):
 
     def to_error(self) -> KVStoreError:
         return from_wire(self.error, self.text, self.facts)
+
+
+BROADCAST = "broadcast/"
+"""The prefix of keys through which a binding gives all ranks rank 0's tensors."""

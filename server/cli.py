@@ -198,9 +198,9 @@ def server(imports: tuple[str, ...], **settings: Any) -> int:
     help="Rounds between checkpoints [KVSTORE_CHECKPOINT_EVERY].  [default: every 2 to 30 s, by model size]",
 )  # fmt: skip
 @click.option(
-    "--resume", metavar="DIR",
-    help="Resume from the last checkpoint in DIR; fail if there is none. New checkpoints go there too, unless "
-    "--checkpoint-dir is given [KVSTORE_RESUME].",
+    "--resume", metavar="PATH",
+    help="Resume from a file of kv.save, or from the last checkpoint in a directory; fail if there is none. New "
+    "checkpoints go to that directory too, unless --checkpoint-dir is given [KVSTORE_RESUME].",
 )  # fmt: skip
 @_renamed(
     "--dashboard", "--page", metavar="PORT|off",

@@ -70,6 +70,7 @@ LARGE_FOLDERS = (
     ".",  # tools and code hosts look for their files at the root
     "kvstore",  # it has an entry for each name in `LAYERS`, and users import these names
     "compression/kernels/cuda",  # each family of kernels has two files: the source and its launcher
+    "docs/how_to",  # one page for each task, at an address that others link to
     "tests/compression/golden",  # it holds recorded data, in a folder for each codec
 )
 

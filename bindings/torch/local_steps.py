@@ -8,17 +8,22 @@ from typing import Any
 
 from kvstore.bindings.torch.edits import Edits, FrozenEdits
 from kvstore.bindings.torch.parameters import Parameters, Source
+from kvstore.bindings.torch.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.replicas import reconcile
-from kvstore.bindings.torch.states import KeptStates
+from kvstore.bindings.torch.states import KeptStates, Tensors
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
+from kvstore.checkpoint.format import Checkpoint
 from kvstore.compression.policy import AUTO
 from kvstore.optimizer.local_steps import LocalSteps as ArrayLocalSteps
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, like
 from kvstore.values.dtypes import NDArray
-from torch import Tensor, nn
+from torch import Tensor, as_tensor, nn
 
 log = logging.getLogger("kvstore")
+
+PROGRESS = "local steps"
+"""Names a worker's weights and step count in a file of `save`, which may be written between two rounds."""
 
 
 class LocalSteps:
@@ -26,7 +31,7 @@ class LocalSteps:
 
         inner = torch.optim.AdamW(model.parameters())
         local = LocalSteps(model, sync_every=100)
-        local.keep(inner)                                   # in snapshots, if the job takes any
+        local.register_state(inner)                         # included in checkpoints
         for images, labels in loader:                       # this worker's part of the data
             loss(model(images), labels).backward()
             inner.step()
@@ -74,21 +79,29 @@ class LocalSteps:
         )  # fmt: skip
         self._kept_states = KeptStates(keys, self._parameters, replicated=False)
         self._share_fixed(model)
-        self._just_resumed = bool(store.joined_at) and not store.replaces
+        if (progress := self._kept_states.add_to_save(PROGRESS, self._progress)) is not None:
+            self._restore_progress(progress)
+        self._just_resumed = bool(store.joined_at)
+        self._catch_up = ScheduleCatchUp(store.rank) if store.replaces else None
         self._edits = Edits(self._parameters, resumed=bool(store.joined_at))
         self._edits.watch_optimizers(self._local.set_weights)
         self._frozen_edits = FrozenEdits(self._parameters.fixed)
         self._pinned: set[str] = set()
         """Parameters that were frozen later, and whose outer momentum is cleared."""
         self._warned = False
+        self._kept_states.after_load(self._loaded)
 
-    def keep(self, *holders: Any) -> None:
-        """Include more of this worker's state in snapshots than the model's buffers: `local.keep(inner, scheduler)`.
+    def register_state(self, *holders: Any) -> None:
+        """Include more of this worker's state in checkpoints than the model: `local.register_state(inner, scheduler)`.
 
-        It takes whatever has `state_dict` and `load_state_dict`, and in a resumed job loads their state. Call it before
-        the first step; from then on, call `step` after theirs.
+        It takes whatever has `state_dict` and `load_state_dict`, and loads their state in a resumed job and on a
+        replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
         self._kept_states.add(*holders)
+        if self._catch_up is not None:
+            self._catch_up.add(holders)
+
+    keep = register_state
 
     @property
     def kvstore(self) -> KVStore:
@@ -106,16 +119,21 @@ class LocalSteps:
             ConfigError: frozen parameters were changed on some ranks only. Else as `kvstore.LocalSteps.step`.
         """
         if self._just_resumed and not any(hasattr(holder, "param_groups") for holder in self._kept_states.holders):
-            log.warning("this worker's optimizer begins afresh: local.keep(optimizer) lets snapshots keep its state")
+            log.warning(
+                "this worker's optimizer begins afresh, and so does its learning-rate schedule: "
+                "local.register_state(optimizer, scheduler) includes them in checkpoints"
+            )
         self._just_resumed = False
         self._follow(None)
         if not self._local.syncs_next:
             self._local.step(self._tensors())
+            self._advance_schedules(synchronized=False)
             return
         self._edits.look(self._edits.optimized())
         self._reconcile_fixed({})
         self._local.step(self._tensors())
         self._edits.accept(self._parameters.tensors)
+        self._advance_schedules(synchronized=True)
         if self.steps % self._local.every == 0:
             self._pin_frozen(self._edits.end_window())
             self._kept_states.round_ended()
@@ -146,6 +164,35 @@ class LocalSteps:
         """Go on from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
         self._local.load_state_dict(state)
         self._edits.trust_next_edit()
+
+    def _advance_schedules(self, synchronized: bool) -> None:
+        """A replacement's step count jumps when it starts, and again in its first round."""
+        if self._catch_up is not None:
+            self._kept_states.release_checkpoints()
+            self._catch_up.advance_to(self.steps)
+            self._catch_up = None if synchronized else self._catch_up
+
+    def _progress(self) -> dict[str, Any]:
+        state = self.state_dict()
+        arrays = {part: list(state.pop(part).items()) for part in ("sent", "loaded")}  # names may look like numbers
+        return {"counts": state, "arrays": arrays, "weights": Tensors(self._tensors).state_dict()}
+
+    def _restore_progress(self, progress: Mapping[str, Any]) -> None:
+        arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
+        self._local.load_state_dict(progress["counts"] | arrays)
+        Tensors(self._tensors).load_state_dict(progress["weights"])
+
+    def _loaded(self, checkpoint: Checkpoint) -> None:
+        """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
+        progress = self._kept_states.saved_state(PROGRESS, checkpoint)
+        if progress is None:
+            weights = self.kvstore.pull(list(self._parameters.tensors))
+            tensors = list(zip(self._parameters.tensors, map(as_tensor, weights), strict=True))
+            counts = {"steps": self.kvstore.round * self._local.every}
+            progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
+        self._restore_progress(progress)
+        self._edits.trust_next_edit()
+        self._edits.accept(self._parameters.tensors)
 
     def _share_fixed(self, model: Source) -> None:
         """Give all ranks rank 0's frozen parameters and buffers, and keep the buffers in snapshots."""

@@ -94,6 +94,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._exchange = GradientExchange(parameters, self._keys, backward_passes_per_step, scaler)
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
         self._replicas = Replicas(store, parameters, self._frozen)
+        self._kept_states.after_load(self._replicas.loaded)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
         _STEP_HOOKS[optimizer] = (
@@ -109,13 +110,15 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     def wrapped(self) -> torch.optim.Optimizer:
         return self._optimizer
 
-    def keep(self, *holders: Any) -> None:
-        """Let snapshots keep more than the parameters, the optimizer and the scaler: `optimizer.keep(net, scheduler)`.
+    def register_state(self, *holders: Any) -> None:
+        """Include more in checkpoints than parameters, optimizer and scaler: `optimizer.register_state(net, schedule)`.
 
         It takes whatever has `state_dict` and `load_state_dict`; for the trained module, it adds only the buffers. All
         ranks make the same call before the first step. In a resumed job all get the state that one of them had.
         """
         self._kept_states.add(*holders)
+
+    keep = register_state
 
     def synchronize(self) -> None:
         """Wait until all gradients are means over the workers. `step` does so itself, if it has not been done."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
+from kvstore.checkpoint.format import Checkpoint
 from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError, MismatchError, OperationTimeoutError, PeerLeftError
 from kvstore.store import KVStore
@@ -40,6 +41,12 @@ class Replicas:
         if self._edits is not None:
             self._edits.accept(names)
 
+    def loaded(self, checkpoint: Checkpoint) -> None:
+        """Note that the store's `load` has restored the weights on purpose."""
+        if self._edits is not None and checkpoint.registered:
+            self._edits.trust_next_edit()
+            self._edits.accept(self._parameters.tensors)
+
     def check(self) -> None:
         """Call it within the optimizer's step, once gradients are exchanged. Raises as `reconcile`."""
         if self._edits is None:
@@ -70,6 +77,13 @@ class StoredWeights:
         """Note that these parameters have the store's values."""
         self._edits.accept(names)
         self._versions |= {name: version for name, version in self._parameters.versions().items() if name in names}
+
+    def pull(self) -> None:
+        """Give the model the store's weights."""
+        tensors = self._parameters.tensors
+        self._keys.store.pull([self._keys.prefix + name for name in tensors], [t.detach() for t in tensors.values()])
+        self._edits.trust_next_edit()
+        self.accept(tensors)
 
     def exchange(self, gradients: Mapping[str, Tensor]) -> None:
         """Give the store the weights that rank 0 edited, then push the gradients and pull the new weights."""

@@ -10,7 +10,7 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -21,10 +21,13 @@ from safetensors.torch import load
 
 import torch
 from kvstore.bindings.torch.parameters import Parameters, Source, named_tensors, refused
+from kvstore.bindings.torch.replacement import is_schedule
 from kvstore.bindings.torch.store import BindingKeys, Store, broadcast_tensors, open_store
-from kvstore.checkpoint.format import replaced, safetensors_frames
+from kvstore.checkpoint.format import Checkpoint, replaced, safetensors_frames
+from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.dist.store import DistStore
 from kvstore.errors import CheckpointError, KVStoreError
+from kvstore.local.store import LocalStore
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
@@ -36,7 +39,7 @@ _PLAIN = (bool, int, float, str, type(None))
 
 
 class KeptStates:
-    """Puts one binding's `holders` into snapshots: objects with `state_dict`, identified by the order of `add`."""
+    """Puts one binding's `holders` into checkpoints: objects with `state_dict`, identified by the order of `add`."""
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
         """With `replicated`, all ranks of a resumed job get the state of one of them; otherwise each gets its own."""
@@ -45,6 +48,8 @@ class KeptStates:
         self._prefix = keys.prefix
         self._parameters = parameters
         self._replicated = replicated
+        self._registry = keys.store._registry if isinstance(keys.store, DistStore | LocalStore) else Registry()
+        self._entries: list[Entry] = []
         self._warned = False
         self._copies: dict[int, NDArray] = {}
         """Serialised states by holder. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
@@ -59,24 +64,75 @@ class KeptStates:
         """
         for holder in holders:
             if not hasattr(holder, "state_dict"):
-                raise refused("keep", type(holder).__name__, "objects with state_dict and load_state_dict")
+                raise refused("register_state", type(holder).__name__, "objects with state_dict and load_state_dict")
+            label = "the model" if isinstance(holder, Tensors) else type(holder).__name__
             if isinstance(holder, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 holder = getattr(holder, "wrapped", holder)
             elif isinstance(holder, torch.nn.Module) and self._parameters.names.keys() & map(id, holder.parameters()):
                 if not _buffers(holder):
                     continue
-                holder = Tensors(partial(_buffers, holder))
-            number, store = len(self.holders), self._store
+                holder, label = Tensors(partial(_buffers, holder)), "the model's buffers"
+            name = f"{self._prefix}kept state {len(self.holders)}"
             self.holders.append(holder)
-            if not isinstance(store, DistStore):
-                continue
-            name = f"{self._prefix}kept state {number}"
-            data = store.keep(name, partial(self._copy, number), self._replicated)
-            if self._replicated and store.joined_at:
-                data = _broadcast_bytes(store, data)
-            if data is not None:
-                _unpack(holder, data.tobytes(), f"{name!r} in the snapshot of round {store.joined_at}")
+            if isinstance(self._store, DistStore):
+                self._keep_in_snapshots(self._store, name, label)
+            self._entries.append(Entry(label, self._replicated, partial(_packed, holder), partial(_restore, holder)))
+            if (data := self._registry.add(name, self._entries[-1])) is not None:
+                _restore(holder, data, f"{name!r} in the checkpoint that was loaded")
+
+    def add_to_save(self, name: str, state_dict: Callable[[], Any]) -> Any:
+        """Include more of this worker's state in `save` only. Return it if the job resumed from such a file, or None.
+
+        After `load`, the binding gets it from `saved_state`.
+        """
+        name, holder, store = self._prefix + name, _Plain(state_dict), self._store
+        self._entries.append(Entry(name, False, partial(_packed, holder), None))
+        self._registry.add(name, self._entries[-1])
+        resumption = store._resumption if isinstance(store, DistStore) else None
+        return _plain_state(None if resumption is None else resumption.optional_state(name), name)
+
+    def saved_state(self, name: str, checkpoint: Checkpoint) -> Any:
+        """Return what `add_to_save` put into a checkpoint, or None."""
+        return _plain_state(checkpoint.registered.get(self._prefix + name), name)
+
+    def after_load(self, method: Callable[[Checkpoint], None]) -> None:
+        """Have a method of the binding called at the end of each `load` of the store."""
+        self._registry.after_load(method)
+
+    def _keep_in_snapshots(self, store: DistStore, name: str, label: str) -> None:
+        """Add the last holder to periodic checkpoints, and load its state in a resumed job or on a replacement."""
+        holder = self.holders[-1]
+        data = store.keep(name, partial(self._copy, len(self.holders) - 1), self._replicated)
+        if self._replicated and (store.joined_at or store._resumption is not None):
+            data = _broadcast_bytes(store, data)
+        if data is not None:
+            _restore(holder, data, f"{name!r} in the checkpoint of round {store.joined_at}")
+        elif store.replaces:
+            self._restore_replacement(holder, name, label)
+
+    def _restore_replacement(self, holder: Any, name: str, label: str) -> None:
+        """Load the lost worker's last state. Another worker's serves too, unless it may describe that worker's data."""
+        intro, (own, other) = f"rank {self._store.rank} replaces a lost worker", self._latest_states
+        shareable = Tensors | torch.nn.Module | torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler
+        for source, checkpoint in filter(None, (own, other if isinstance(holder, shareable) else None)):
+            if name in checkpoint.registered:
+                _restore(holder, checkpoint.registered[name], f"{name!r} in {source}")
+                log.warning("%s, and takes the state of %s from %s", intro, label, source)
+                return
+        if not is_schedule(holder):  # that can be recomputed, see `ScheduleCatchUp`
+            log.warning("%s, and lacks the state of %s: it finds no checkpoint of this job that has it", intro, label)
+
+    @cached_property
+    def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:
+        """The latest checkpoint files of this rank and of any other. They are read once, so that all state matches."""
+        assert isinstance(self._store, DistStore)
+        others = [rank for rank in range(self._store.num_workers) if rank != self._store.rank]
+        return [self._store._snapshots.latest_state(ranks) for ranks in ([self._store.rank], others)]
+
+    def release_checkpoints(self) -> None:
+        """Free what a replacement has read; call it once training has begun."""
+        vars(self).pop("_latest_states", None)
 
     def round_ended(self) -> None:
         """Copy now what a snapshot of this round needs, because it changes before the next push."""
@@ -97,7 +153,7 @@ class KeptStates:
         scheduled = any("initial_lr" in group for group in groups)  # a scheduler adds this entry
         if scheduled and not self._warned and not any(hasattr(holder, "get_last_lr") for holder in self.holders):
             self._warned = True
-            log.warning("a resumed job would begin the learning rate's schedule anew: give the scheduler to keep()")
+            log.warning("a resumed job would restart the learning-rate schedule: call register_state(scheduler)")
 
 
 class Tensors:
@@ -120,6 +176,27 @@ class Tensors:
             if saved[name].shape != tensor.shape:
                 raise ValueError(f"{name!r} had shape {tuple(saved[name].shape)}, it has {tuple(tensor.shape)}")
             tensor.detach().copy_(saved[name])
+
+
+class _Plain:
+    """Holds the state that a function returns, or that was loaded."""
+
+    def __init__(self, state_dict: Callable[[], Any] = dict) -> None:
+        self.state_dict = state_dict
+
+    def load_state_dict(self, state: Any) -> None:
+        self.state_dict = lambda: state
+
+
+def _plain_state(data: NDArray | None, source: str) -> Any:
+    if data is None:
+        return None
+    _restore(holder := _Plain(), data, source)
+    return holder.state_dict()
+
+
+def _restore(holder: Any, data: NDArray, source: str) -> None:
+    _unpack(holder, data.tobytes(), source)
 
 
 def _buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:

@@ -21,6 +21,7 @@ from kvstore.dist.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.machines.handle import Handle
 from kvstore.store import BaseStore, KVStore
+from kvstore.terms import BROADCAST
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
@@ -225,7 +226,7 @@ def propagating(params: Compression | None) -> Compression | None:
     return {"on_nonfinite": "propagate", **params}
 
 
-def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = "broadcast/") -> None:
+def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str = BROADCAST) -> None:
     """Give all ranks rank 0's values, in place. What all ranks share is not sent, so do not pull these keys."""
     if tensors:
         values = [tensor.detach() for tensor in tensors.values()]

@@ -14,7 +14,7 @@ from kvstore.bindings.torch.parameters import Change, Parameters, Source, refuse
 from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
 from kvstore.bindings.torch.states import KeptStates, load_states, save_states
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
-from kvstore.checkpoint.format import read_header
+from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec
@@ -92,13 +92,17 @@ class Trainer:
         self._weights: Replicas | StoredWeights
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters)
+            self._kept_states.after_load(self._loaded)
         else:
             replicas = self._weights = Replicas(store, self._parameters, self._parameters.fixed)
             self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
+            self._kept_states.after_load(replicas.loaded)
 
-    def keep(self, *holders: Any) -> None:
-        """Let snapshots keep more than the model and the optimizer, such as a scheduler: see `DistributedOptimizer`."""
+    def register_state(self, *holders: Any) -> None:
+        """Include more in checkpoints than model and optimizer, such as a scheduler: see `DistributedOptimizer`."""
         self._kept_states.add(*holders)
+
+    keep = register_state
 
     @property
     def kvstore(self) -> KVStore:
@@ -127,6 +131,7 @@ class Trainer:
         if not self._begun and divisor != self._divisor:
             self._install(divisor)
         self._begun = True
+        self._kept_states.release_checkpoints()
         self._follow_model()
         # A parameter that was frozen is left out, or momentum and weight decay would keep moving it.
         trained = [name for name, t in self._parameters.tensors.items() if t.requires_grad or t.grad is not None]
@@ -214,6 +219,16 @@ class Trainer:
             self._updates = max(read_header(path).steps.values(), default=0)
         else:
             load_states(self._optimizer, path)
+
+    def _loaded(self, checkpoint: Checkpoint) -> None:
+        """Continue with the weights and the optimizer that the store has loaded."""
+        assert isinstance(self._weights, StoredWeights)
+        self._weights.pull()
+        if checkpoint.optimizer is None:
+            return
+        self._begun, self._updates = True, max(checkpoint.steps.values(), default=0)
+        if scale := checkpoint.optimizer["params"].get("rescale_grad", 1.0):  # `_install` put the divisor into it
+            self._divisor = float(self._optimizer_params.get("rescale_grad", 1.0)) * self._factor(scale)
 
     def _checked(self, optimizer: Any) -> str | torch.optim.Optimizer:
         if isinstance(optimizer, str):

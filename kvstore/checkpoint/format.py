@@ -5,6 +5,9 @@ metadata holds `format`, `version` and `manifest`, a JSON text that says which k
 of that key (`kvstore/values/state` has the names). The tensor `digest` holds the BLAKE2b-256 of the file, taken with
 those 32 bytes as zeros. It detects damage, but not forgery.
 
+Version 2 adds the tensors 'registered/NAME': the bytes of a model, an optimizer or whatever else a binding registered.
+A file without them is written as version 1.
+
 Local and distributed stores read each other's files. A local store keeps its residuals in the same file. In a
 distributed one each rank writes them to PATH.rankN, which carries the same random id (`Checkpoint.save`) as PATH.
 
@@ -38,7 +41,10 @@ from kvstore.values.state import INCREMENTS, MASTER, OPTIMIZER, RESIDUAL, UNSENT
 Array: TypeAlias = NDArray[Any]
 
 FORMAT = "gradkv-checkpoint"
-VERSION = 1
+VERSION = 2
+REGISTERED = "registered/"
+USER_STATE = "user_state"
+"""In `Checkpoint.extra`: `KVStore.user_state`. Files of `save` without it predate the saving of registered state."""
 DIGEST = "digest"
 DIGEST_BYTES = 32
 in_a_hurry = threading.Event()
@@ -82,6 +88,8 @@ class Checkpoint:
     """Anything else, as plain JSON data."""
     digest: str = field(default="", compare=False)
     """The digest of a file that was read, in hex."""
+    registered: dict[str, Array] = field(default_factory=dict)
+    """The state of registered objects as bytes, by name; see `registry`."""
 
 
 class _Tensor(msgspec.Struct, frozen=True, array_like=True):
@@ -135,13 +143,15 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
             kind, _, part = name.partition("/")
             places.append(_Tensor(f"{kind}/{len(places)}", kind, key, part))
             tensors[places[-1].name] = _storable(array, key)
+    tensors |= {REGISTERED + name: state for name, state in checkpoint.registered.items()}
+    version = VERSION if checkpoint.registered else 1
     steps, rounds = list(checkpoint.steps.items()), list(checkpoint.rounds.items())
     manifest = _Manifest(
         places, steps, checkpoint.optimizer, checkpoint.extra, checkpoint.optimizer_name, rounds, checkpoint.save
     )
     text = msgspec.json.encode(manifest).decode()
     with replaced(Path(path)) as file:
-        _write(file, tensors, {"format": FORMAT, "version": str(VERSION), "manifest": text}, pause_budget)
+        _write(file, tensors, {"format": FORMAT, "version": str(version), "manifest": text}, pause_budget)
 
 
 @contextlib.contextmanager
@@ -160,6 +170,15 @@ def replaced(path: Path) -> Iterator[BinaryIO]:
     finally:
         with contextlib.suppress(OSError, ValueError):
             draft.unlink()
+
+
+def rename(file: Path, path: Path) -> None:
+    """Let a complete file take the place of `path` in one step. Raises CheckpointError."""
+    try:
+        file.replace(path)
+        _flush_folder(path.parent)
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be written: {error}", path=str(path)) from error
 
 
 def remove_drafts(folder: Path) -> None:
@@ -224,19 +243,19 @@ def read_checkpoint(path: str | os.PathLike[str]) -> Checkpoint:
 
     Raises CheckpointError: the file is missing, damaged, foreign or inconsistent; `error.path` names it.
     """
-    return _read(Path(path), verify=True, with_arrays=True)
+    return _read(Path(path), verify=True, with_arrays=True, registered=True)
 
 
-def read_header(path: str | os.PathLike[str], verify: bool = False) -> Checkpoint:
+def read_header(path: str | os.PathLike[str], verify: bool = False, registered: bool = False) -> Checkpoint:
     """Read a file without its arrays: empty ones stand for them. Raises as `read_checkpoint`.
 
     The digest is not verified: compare it with that of a file that was. With `verify` it is compared with the content,
-    which reads all of the file, but keeps nothing of it.
+    which reads all of the file, but keeps nothing of it. With `registered`, the registered state is read too.
     """
-    return _read(Path(path), verify, with_arrays=False)
+    return _read(Path(path), verify, with_arrays=False, registered=registered)
 
 
-def _read(path: Path, verify: bool, with_arrays: bool) -> Checkpoint:
+def _read(path: Path, verify: bool, with_arrays: bool, registered: bool) -> Checkpoint:
     """Read a file, so that even a forged one fails with nothing but CheckpointError."""
     try:
         with path.open("rb") as file:
@@ -249,8 +268,8 @@ def _read(path: Path, verify: bool, with_arrays: bool) -> Checkpoint:
             metadata = tensors.pop("__metadata__", {})
             if metadata.get("format") != FORMAT or DIGEST not in tensors:
                 _refuse(path, "is no gradkv checkpoint, or is damaged")
-            if metadata.get("version") != str(VERSION):
-                _refuse(path, f"has version {metadata.get('version')}, this program reads version {VERSION}")
+            if metadata.get("version") not in ("1", str(VERSION)):
+                _refuse(path, f"has version {metadata.get('version')}, this program reads versions 1 to {VERSION}")
             digest = _read_array(file, start, size, tensors.pop(DIGEST)).tobytes()
             if verify and digest != _digest(file, file.tell() - DIGEST_BYTES):
                 _refuse(path, "is damaged: its digest does not match its content")
@@ -265,6 +284,10 @@ def _read(path: Path, verify: bool, with_arrays: bool) -> Checkpoint:
                 tensor = tensors.pop(place.name)
                 array = _read_array(file, start, size, tensor) if with_arrays else np.empty(0)
                 checkpoint.arrays.setdefault(place.key, {})[place.array] = array
+            for name in [name for name in tensors if name.startswith(REGISTERED)]:
+                tensor = tensors.pop(name)
+                state = _read_array(file, start, size, tensor) if registered else np.empty(0)
+                checkpoint.registered[name.removeprefix(REGISTERED)] = state
             if tensors:
                 _refuse(path, f"holds tensors that belong to no key: {', '.join(sorted(tensors))[:200]}")
             if with_arrays:

@@ -19,16 +19,17 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
-from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.terms import Key
 from kvstore.values.progress import UserState, check_user_state
-from kvstore.values.state import Arrays, joined
+from kvstore.values.state import VALUE, Arrays, joined
 
 log = logging.getLogger("kvstore")
 
@@ -40,7 +41,8 @@ PAUSE_BUDGET = 60.0
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
-_CHUNKS, _USER_STATE, _RUN = "chunks", "user_state", "run"  # in the `extra` of a part
+_REGISTERED = re.compile(r"([0-9]+/)?kept state [0-9]+")  # in this layout, registered state is stored as keys
+CHUNKS, _RUN = "chunks", "run"  # in the `extra` of a part
 
 
 class Snapshot(NamedTuple):
@@ -62,8 +64,20 @@ class Snapshot(NamedTuple):
         files = self.folder.glob(f"round-{self.round}.{self.job}.*")
         return {int(name[3]) for path in files if (name := _OWN.fullmatch(path.name))}
 
+    def read(self) -> Checkpoint:
+        """Return what the servers held, and the registered state that all workers share."""
+        return read_snapshot(self)
+
+    def header(self) -> Checkpoint:
+        """Return the same without the keys' arrays."""
+        return replace(self.read(), arrays={})
+
+    def read_worker(self, rank: int) -> Checkpoint:
+        """Return a worker's own state. Raises CheckpointError if its file is missing or damaged."""
+        return _with_registered(read_checkpoint(self.worker_file(rank)))
+
     def __str__(self) -> str:
-        return f"the snapshot of round {self.round} in {self.folder}"
+        return f"the checkpoint of round {self.round} in {self.folder}"
 
 
 class HeldChunk(NamedTuple):
@@ -99,8 +113,8 @@ def write_part(
         steps={number: chunk.step for number, chunk in enumerate(chunks)},
         optimizer=dict(optimizer) or None, optimizer_name=optimizer.get("name"),
         extra={
-            _CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
-            _USER_STATE: user_state,
+            CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
+            USER_STATE: user_state,
             _RUN: earlier_jobs[0] if earlier_jobs else snapshot.job,
         },
     )  # fmt: skip
@@ -137,7 +151,7 @@ def run_of(snapshot: Snapshot, part: int = 0) -> str:
 
 def resume_text(snapshot: Snapshot) -> str:
     """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
-    user_state, run = read_header(snapshot.part(0)).extra.get(_USER_STATE), run_of(snapshot)
+    user_state, run = read_header(snapshot.part(0)).extra.get(USER_STATE), run_of(snapshot)
     jobs = set()
     for other, parts in parts_in(snapshot.folder).items():
         with suppress(CheckpointError):  # a damaged file is not known to belong to this run
@@ -147,7 +161,10 @@ def resume_text(snapshot: Snapshot) -> str:
 
 
 def resumed(text: str) -> tuple[Snapshot, UserState]:
-    """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is malformed."""
+    """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is malformed.
+
+    A file of `save` is given as a snapshot of no parts; `layouts.source_of` tells them apart.
+    """
     folder, number, job, parts, user_state, _ = _decoded(text)
     return Snapshot(Path(folder), number, job, parts), check_user_state(user_state)
 
@@ -178,15 +195,15 @@ def latest_whole(folder: Path) -> Snapshot:
         raise CheckpointError(f"{folder} cannot be read: {error}", path=str(folder)) from error
     usable = (snapshot for snapshot in sorted(found, reverse=True) if _is_whole(snapshot, len(found[snapshot])))
     if (latest := next(usable, None)) is None:
-        advice = "name the folder that --snapshot-dir had, or begin anew"
-        raise CheckpointError(f"{folder} holds no {'whole ' * bool(found)}snapshot: {advice}", path=str(folder))
+        advice = "name the --checkpoint-dir of an earlier job, or a file of kv.save"
+        raise CheckpointError(f"{folder} holds no {'whole ' * bool(found)}checkpoint: {advice}", path=str(folder))
     ranks = _undamaged_ranks(latest)
     # Ranks are sets, so `>` means a strict superset.
     before = next(usable, None) if any(snapshot.ranks() > ranks for snapshot in found) else None
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest
     lacking = latest.worker_file(min(more - ranks))
-    log.warning("the snapshot of round %d is not used: %s is missing or damaged", latest.round, lacking)
+    log.warning("the checkpoint of round %d is not used: %s is missing or damaged", latest.round, lacking)
     return before
 
 
@@ -196,7 +213,7 @@ def _is_whole(snapshot: Snapshot, parts: int) -> bool:
     else:
         fault = "; ".join(filter(None, (_damage(snapshot.part(number)) for number in range(parts))))
     if fault:
-        log.warning("the snapshot of round %d is not used: %s", snapshot.round, fault)
+        log.warning("the checkpoint of round %d is not used: %s", snapshot.round, fault)
     return not fault
 
 
@@ -222,9 +239,10 @@ def read_snapshot(snapshot: Snapshot) -> Checkpoint:
     for path in map(snapshot.part, range(snapshot.parts)):
         part = read_checkpoint(path)
         try:
-            chunks = msgspec.convert(part.extra.get(_CHUNKS), list[tuple[Key, tuple[int, ...], int]])
+            chunks = msgspec.convert(part.extra.get(CHUNKS), list[tuple[Key, tuple[int, ...], int]])
         except msgspec.ValidationError as error:
             raise CheckpointError(f"{path} is no part of a snapshot: {error}", path=str(path)) from error
+        checkpoint.extra[USER_STATE] = part.extra.get(USER_STATE, {})
         if part.optimizer:
             checkpoint.optimizer, checkpoint.optimizer_name = part.optimizer, part.optimizer_name
         for number, (key, shape, start) in enumerate(chunks):
@@ -232,4 +250,29 @@ def read_snapshot(snapshot: Snapshot) -> Checkpoint:
             pieces[key].append((start, part.arrays.get(number, {})))
             checkpoint.steps[key] = max(checkpoint.steps.get(key, 0), part.steps[number])
     checkpoint.arrays = {key: joined(shapes[key], found) for key, found in pieces.items()}
+    checkpoint.rounds = dict.fromkeys(checkpoint.arrays, snapshot.round)
+    return _with_registered(checkpoint)
+
+
+def _with_registered(checkpoint: Checkpoint) -> Checkpoint:
+    """Move the registered state from the keys to where a file of `save` has it."""
+    for key in list(checkpoint.arrays):
+        if isinstance(key, str) and _REGISTERED.fullmatch(key) and VALUE in checkpoint.arrays[key]:
+            checkpoint.registered[key] = checkpoint.arrays.pop(key)[VALUE]
+            checkpoint.steps.pop(key, None)
+            checkpoint.rounds.pop(key, None)
     return checkpoint
+
+
+def latest_worker_state(folder: Path, job: str, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+    """Return the name and content of the latest readable file that one of these workers wrote in a running job."""
+    try:
+        names = [name for path in folder.iterdir() if (name := _OWN.fullmatch(path.name))]
+    except OSError:
+        return None
+    for name in sorted(names, key=lambda name: -int(name[1])):
+        if name[2] == job and int(name[3]) in ranks:
+            with suppress(CheckpointError):  # it may have been pruned just now
+                state = _with_registered(read_checkpoint(folder / name[0]))
+                return f"rank {name[3]}'s checkpoint of round {name[1]}", state
+    return None

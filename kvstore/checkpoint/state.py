@@ -14,8 +14,10 @@ from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 import msgspec
+import numpy as np
 
-from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
+from kvstore.checkpoint.layouts import SavedFile, Source, is_scratch
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, ParameterError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer
@@ -49,14 +51,16 @@ def save_state(
 
 
 def load_state(
-    path: str,
+    source: Source,
     keys: Mapping[Key, Extent],
     installed: Optimizer[Any] | None,
     *,
     values: bool = True,
     create: bool = False,
 ) -> tuple[Checkpoint, Optimizer[Any] | None]:
-    """Read a file that fits a store; return it, and the optimizer that goes on with it.
+    """Read a checkpoint that fits a store; return it, and the optimizer that goes on with it.
+
+    With `values`, it has a value for each key that is to be restored, and other keys are left alone.
 
     Args:
         keys: those of the store.
@@ -67,10 +71,11 @@ def load_state(
     Raises:
         CheckpointError: the file is damaged, or does not fit. ConfigError: it needs an optimizer, and there is none.
     """
-    checkpoint = read_checkpoint(path)
+    path, checkpoint = str(source), source.read()
     _warn_of_rounds(path, checkpoint)
     if values:
         keys = _keys_in(path, checkpoint) | dict(keys) if create else keys
+        keys = _keys_to_restore(source, checkpoint, keys)
         _check_values(path, checkpoint, keys)
     else:
         checkpoint = optimizer_part(checkpoint)
@@ -142,6 +147,21 @@ def _keys_in(path: str, checkpoint: Checkpoint) -> dict[Key, Extent]:
         raise CheckpointError(f"{path} holds wrong keys: {error}", path=path) from error
     values = {key: arrays[VALUE] for key, arrays in checkpoint.arrays.items() if VALUE in arrays}
     return {key: (value.shape, value.dtype) for key, value in values.items()}
+
+
+def _keys_to_restore(source: Source, checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> dict[Key, Extent]:
+    """Return the store's keys that the checkpoint must have, and drop from it those that do not matter."""
+    for key in [key for key in checkpoint.arrays if key not in keys and is_scratch(checkpoint, key)]:
+        del checkpoint.arrays[key]
+    if isinstance(source, SavedFile):
+        return {key: keys[key] for key in keys if key in checkpoint.arrays or not is_scratch(checkpoint, key)}
+    # A periodic checkpoint leaves out keys that were never pushed, and the values of sums of gradients.
+    for key in list(checkpoint.arrays) if checkpoint.optimizer is None else ():
+        if key not in keys:
+            text = f"{source}: key {key!r} is not in this store: call init for it first"
+            raise CheckpointError(text, path=str(source), key=key)
+        checkpoint.arrays[key].setdefault(VALUE, np.zeros(*keys[key]))
+    return {key: keys[key] for key in keys if key in checkpoint.arrays}
 
 
 def _check_values(path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent]) -> None:

@@ -13,7 +13,10 @@ from functools import partial
 from os import PathLike
 from typing import Any
 
+from kvstore.checkpoint.format import USER_STATE
+from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.periodic import resumed
+from kvstore.checkpoint.registry import Registry
 from kvstore.compression.encoder import Prepared
 from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
 from kvstore.config import Config
@@ -78,13 +81,15 @@ class DistStore(KVStore):
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
+        self._registry = Registry()
         self._earlier_rounds = 0
         self._resumption: Resumption | None = None
         if config.resume:
             snapshot, self._user_state = resumed(config.resume)
             self._earlier_rounds = snapshot.round
             if not self.replaces:
-                self._resumption = Resumption(snapshot, self._calls, self._settings, self.rank, self.num_workers)
+                source = source_of(snapshot)
+                self._resumption = Resumption(source, self._calls, self._settings, self.rank, self.num_workers)
         if self.replaces:
             self._user_state = self._settings.status(server_address(0)).user_state
         machine = self._thread.machine
@@ -367,12 +372,14 @@ class DistStore(KVStore):
 
     def save(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._state_at_rest().save(path)
+            self._state_at_rest().save(path, self.user_state)
             self._wait_for_all_ranks()
 
     def load(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._state_at_rest().load(path)
+            checkpoint = self._state_at_rest().load(path)
+            self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
+        self._registry.finish_load(checkpoint, os.fspath(path), self.rank)
 
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
         with self._opened():
@@ -477,4 +484,4 @@ class DistStore(KVStore):
         self._wait_for_all_ranks()
         out = {rank for role, rank in dict(self._member.gone) if role is Role.WORKER} | self._member.ever_lost
         live = [rank for rank in range(self.num_workers) if rank not in out]
-        return DistState(self._calls, self._keys, self.rank, live, self._settings, num_workers=self.num_workers)
+        return DistState(self._calls, self._keys, self.rank, live, self._settings, self.num_workers, self._registry)

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.checkpoint.format import remove_drafts
-from kvstore.checkpoint.periodic import complete, latest_whole, parts_in, resume_text, run_of
+from kvstore.checkpoint.layouts import SavedFile, Source, find_checkpoint, resume_text_of
+from kvstore.checkpoint.periodic import complete, jobs_resumed, latest_whole, parts_in, resume_text, run_of
 from kvstore.errors import CheckpointError, ConfigError
 
 
@@ -28,7 +29,8 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
 
     Args:
         directory: the user's `--checkpoint-dir`, or ''. The job resumes from it if it holds a checkpoint.
-        resume: the user's `--resume`, or ''. It must hold a checkpoint, and is the default of `directory`.
+        resume: the user's `--resume`, or ''. It is a file of `kv.save`, or a directory that holds a checkpoint; such a
+            directory is the default of `directory`.
 
     Raises:
         CheckpointError: a directory cannot be used, `resume` has no checkpoint, or all checkpoints are damaged.
@@ -36,22 +38,27 @@ def find_starting_point(directory: str, resume: str) -> StartingPoint:
     """
     if not (directory or resume):
         return StartingPoint()
+    source = find_checkpoint(Path(resume).resolve()) if resume else None
+    text = "" if source is None else _resume_text(source)
+    if isinstance(source, SavedFile) and not directory:
+        return StartingPoint("", text, str(source))
     path = Path(directory or resume).resolve()
-    source = latest_whole(Path(resume).resolve()) if resume else None
     try:
         path.mkdir(parents=True, exist_ok=True)
         remove_drafts(path)
         is_used = bool(complete(parts_in(path)))
     except OSError as error:
         raise CheckpointError(f"the checkpoint directory {path} cannot be used: {error}", path=str(path)) from error
-    if is_used and (source is None or source.folder != path):
+    if is_used and (source is None or isinstance(source, SavedFile) or source.folder != path):
         latest = latest_whole(path)
-        if source is not None and (run_of(latest) != run_of(source) or latest.round < source.round):
+        if source is not None and (run_of(latest) != jobs_resumed(text)[0] or latest.round < source.round):
             raise ConfigError(
                 f"the checkpoint directory {path} holds round {latest.round} of a run that does not continue "
                 f"{source}: choose an empty --checkpoint-dir, or omit --resume to continue that run"
             )
-        source = latest
-    if source is None:
-        return StartingPoint(str(path))
-    return StartingPoint(str(path), resume_text(source), str(source))
+        source, text = latest, resume_text(latest)
+    return StartingPoint(str(path), text, "" if source is None else str(source))
+
+
+def _resume_text(source: Source) -> str:
+    return resume_text_of(source) if isinstance(source, SavedFile) else resume_text(source)

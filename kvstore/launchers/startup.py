@@ -71,7 +71,7 @@ def _start(
     """Find or create the job, and start this machine's supervisor if that is up to this worker."""
     place, config = adapter.place, read_config(os.environ, (), **settings)
     timeout = max(config.timeout, config.join_timeout or 0.0)
-    directory = "" if gossip else config.snapshot_dir or config.resume
+    directory = "" if gossip else config.snapshot_dir or ("" if Path(config.resume).is_file() else config.resume)
     job: Job = {
         "root_uri": scheduler_address(place, config), "num_workers": place.workers,
         "num_servers": 0 if gossip else config.num_servers or place.hosts,

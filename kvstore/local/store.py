@@ -7,6 +7,7 @@ Calls of several threads take turns.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import threading
@@ -15,10 +16,12 @@ from dataclasses import replace
 from os import PathLike
 from typing import Any, TypeVar, cast
 
-from kvstore.checkpoint.format import Checkpoint, new_save
+from kvstore.checkpoint.format import USER_STATE, Checkpoint, new_save
+from kvstore.checkpoint.layouts import find_checkpoint
+from kvstore.checkpoint.registry import Registry
 from kvstore.checkpoint.state import Extent, load_state, optimizer_part, save_state
 from kvstore.compression.policy import CompressionPolicy
-from kvstore.errors import ConfigError, NotSupportedError
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.local.key import LocalKey
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
 from kvstore.parameters import wrong_parameter
@@ -60,6 +63,7 @@ class LocalStore(KVStore):
     def __init__(self, kind: str = LOCAL, average: bool = False) -> None:
         """`kind` is 'local' or 'device'. `average` changes nothing, since there is one worker."""
         self._kind = kind
+        self._registry = Registry()
         self._average = average
         self._keys: KeyTable[LocalKey] = KeyTable(self.rank)
         self._policy: CompressionPolicy | None = None
@@ -186,14 +190,23 @@ class LocalStore(KVStore):
 
     @_in_turn
     def save(self, path: str | PathLike[str]) -> None:
-        save_state(path, self._checkpoint(), self._optimizer.spec if self._optimizer else None)
+        checkpoint = self._checkpoint()
+        checkpoint.extra[USER_STATE] = self.user_state
+        checkpoint.registered = self._registry.copies(replicated=True) | self._registry.copies(replicated=False)
+        save_state(path, checkpoint, self._optimizer.spec if self._optimizer else None)
 
     @_in_turn
     def load(self, path: str | PathLike[str]) -> None:
-        name = os.fspath(path)
-        checkpoint, optimizer = load_state(name, self._extents(), self._optimizer, create=True)
-        self._keys.update({key: self._restored(name, key, checkpoint) for key in checkpoint.arrays})
+        source = find_checkpoint(os.fspath(path))
+        checkpoint, optimizer = load_state(source, self._extents(), self._optimizer, create=True)
+        keys = {key: self._restored(str(source), key, checkpoint) for key in checkpoint.arrays}
+        with contextlib.suppress(CheckpointError):  # `finish_load` tells what is lacking then
+            checkpoint.registered |= source.read_worker(0).registered if self._registry.in_use else {}
+        with self._registry.restoring(checkpoint, str(source)):
+            self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
+        self._keys.update(keys)
         self._optimizer = optimizer
+        self._registry.finish_load(checkpoint, str(source), self.rank)
 
     @_in_turn
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
@@ -202,7 +215,8 @@ class LocalStore(KVStore):
 
     @_in_turn
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
-        checkpoint, optimizer = load_state(os.fspath(path), self._extents(), self._optimizer, values=False)
+        source = find_checkpoint(os.fspath(path))
+        checkpoint, optimizer = load_state(source, self._extents(), self._optimizer, values=False)
         for key, local in self._keys.items():
             local.restore_optimizer(checkpoint.arrays.get(key, {}), checkpoint.steps.get(key, 0))
         self._optimizer = optimizer

@@ -82,7 +82,7 @@ def main(snapshots: int, step_time: float, worker_state: str) -> None:
         command = [*launch, sys.executable, __file__, str(EVERY * (snapshots + 1)), str(step_time), worker_state]
         subprocess.run(command, cwd=folder, env=os.environ | {"KVSTORE_RATE_LIMIT": "12.5"}, check=True)
         seconds = json.loads((Path(folder) / "seconds.json").read_text())
-    # The snapshot of round 12 is taken when round 13 begins, and written during that and the next ones.
+    # The checkpoint of round 12 is taken when round 13 begins, and written during that and the next ones.
     after = [statistics.median(seconds[EVERY + number :: EVERY]) for number in range(EVERY)]
     writing, others = max(after[:WRITING]), statistics.median(after[WRITING:])
     click.echo(f"rounds after a snapshot: {' '.join(f'{median:.3f}' for median in after)}")

@@ -53,7 +53,7 @@ net = Transformer()
 inner = torch.optim.AdamW(net.parameters())
 schedule = torch.optim.lr_scheduler.OneCycleLR(inner, max_lr=0.005, total_steps=steps)
 local = LocalSteps(net, every=25)
-local.keep(inner, schedule)  # in snapshots, if the job takes any
+local.register_state(inner, schedule)  # included in checkpoints
 kv = local.kvstore
 
 torch.manual_seed(kv.rank)  # each worker reads other parts of the text

@@ -75,7 +75,8 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
             f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
-    if given and not (config.snapshot_dir or config.resume or config.max_restarts):
+    writes = config.snapshot_dir or config.max_restarts or (config.resume and not Path(config.resume).is_file())
+    if given not in ([], ["resume"]) and not writes:
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 

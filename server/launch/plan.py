@@ -9,6 +9,7 @@ import shutil
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from kvstore.config import ENVIRONMENT, Config, environment_of
@@ -202,7 +203,7 @@ class Plan:
 def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:
     """Return a plan with these fields, and with the settings that mean the same under every launcher."""
     resume = "" if config.resume.startswith("[") else config.resume  # a supervisor's choice, not a user's path
-    env, directory = dict(env or {}), config.snapshot_dir or resume
+    env, directory = dict(env or {}), config.snapshot_dir or ("" if Path(resume).is_file() else resume)
     if not fields["gossip"]:
         env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
     return Plan(

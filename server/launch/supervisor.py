@@ -114,7 +114,7 @@ def supervise(
 
 def _resumed(plan: Plan, err: Sink) -> Plan:
     """Return the plan with the checkpoint that its next start resumes from, if there is one."""
-    if not plan.snapshots:
+    if not (plan.snapshots or plan.resume):
         return plan
     from kvstore.launchers.resume import find_starting_point  # needs NumPy
 

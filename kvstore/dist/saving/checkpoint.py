@@ -10,20 +10,24 @@ writes and loads it, and the others read its header, which says what the file of
 Some codecs (ef21) push only the change of a gradient, an increment, and servers keep the sum of these. Such a sum is
 valid only together with the codec's state on every rank, so both are saved, or neither.
 
+Registered state that all ranks share is in PATH, and the rest in PATH.rankN. `checkpoint/layouts` says how an
+interrupted save leaves the previous one whole. `load` also reads periodic checkpoints.
+
 Each step ends with an agreement about its outcome, so that an error on one rank is an error on all, at once.
 """
 
 from __future__ import annotations
 
-import glob
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from os import PathLike
 from pathlib import Path
 
-from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.format import USER_STATE, Checkpoint, new_save, read_header, rename, write_checkpoint
+from kvstore.checkpoint.layouts import SavedFile, Source, find_checkpoint, staged
+from kvstore.checkpoint.registry import Registry
 from kvstore.checkpoint.state import filled_encoder, load_state, note_rounds, save_state
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import codec_named
@@ -36,6 +40,7 @@ from kvstore.network.messages import Gone
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
 from kvstore.terms import Key, Role
 from kvstore.values.arrays import encoder_state
+from kvstore.values.progress import UserState, check_user_state
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 
 log = logging.getLogger("kvstore")
@@ -55,33 +60,66 @@ class DistState:
         live: Sequence[int],
         settings: JobSettings,
         num_workers: int,
+        registry: Registry,
     ) -> None:
         """`live` has the ranks that take part. The lowest of them reads and writes the shared file."""
         self._all_here = len(live) == num_workers
+        self._live = live
         self._calls = calls
         self._keys = keys
         self._rank = rank
         self._shares = rank == min(live)
         self._settings = settings
         self._num_workers = num_workers
+        self._registry = registry
 
-    def save(self, path: str | PathLike[str]) -> None:
-        """Write everything. If a rank is gone, only the rank that writes the shared file saves its residuals.
+    def save(self, path: str | PathLike[str], user_state: UserState) -> None:
+        """Write everything. If a rank is gone, only the rank that writes the shared file saves its own state.
 
         Raises:
             CheckpointError: a file cannot be written, by this rank or another.
         """
-        name = os.fspath(path)
+        saved = SavedFile(Path(path))
+        own, not_saved = saved.worker_file(self._rank), f"{saved} was not saved"
 
-        def write() -> None:
+        def write_shared() -> None:
+            saved.commit_worker(self._rank)  # of an earlier save that was interrupted at its very end
             if self._shares:
-                save_state(name, self._everything(), self._settings.optimizer())
+                checkpoint = self._everything()
+                checkpoint.extra[USER_STATE], checkpoint.registered = user_state, self._registry.copies(True)
+                save_state(staged(saved.path), checkpoint, self._settings.optimizer())
 
-        if self._together("save", write, f"{name} was not saved", or_alone=True):
-            text = f"{name} was saved, but not all residuals were"
-            self._together("residuals saved", lambda: self._save_unsent(name, keep=True), text)
-        else:
-            self._save_unsent(name, keep=self._shares)
+        def commit_shared() -> None:
+            if self._shares:
+                rename(staged(saved.path), saved.path)
+
+        def commit_own() -> None:
+            if not saved.commit_worker(self._rank):
+                _remove(own)
+            for rank in set() if together else set(self._live) - saved.ranks():  # they have stopped taking part
+                _remove(saved.worker_file(rank))
+
+        steps = [
+            ("save", write_shared, not_saved),
+            ("residuals saved", lambda: self._stage_own(saved), not_saved),
+            ("save committed", commit_shared, not_saved),
+            ("save ended", commit_own, f"{saved} was saved, but an older file may be left beside it"),
+        ]
+        together = True
+        try:
+            for topic, act, otherwise in steps:
+                if together:
+                    together = self._together(topic, act, otherwise, or_alone=True)
+                elif self._shares:
+                    act()
+        except KVStoreError as error:
+            with suppress(CheckpointError):
+                # After a failure that all ranks know of, nobody commits any more.
+                if isinstance(error, CheckpointError) and not saved.commit_worker(self._rank):
+                    _remove(staged(own))
+                if self._shares:
+                    _remove(staged(saved.path))
+            raise
 
     def save_optimizer(self, path: str | PathLike[str], dump_optimizer: bool) -> None:
         """Write the optimizer's name, state and steps; with `dump_optimizer` its specification too.
@@ -101,25 +139,35 @@ class DistState:
 
         self._together("save", write, f"{name} was not saved", or_alone=True)
 
-    def load(self, path: str | PathLike[str], values: bool = True) -> None:
+    def load(self, path: str | PathLike[str], values: bool = True) -> Checkpoint:
         """Read everything, or the optimizer's state alone; either all ranks take it up or none.
+
+        Returns:
+            the checkpoint's header, with this rank's registered state.
 
         Raises:
             CheckpointError: a file cannot be read or does not fit, here or on another rank; nothing is changed. Or
             writing to the servers failed on another rank; the text says which.
             ConfigError: the file holds no optimizer, only its state, and none is set.
         """
-        name = os.fspath(path)
+        name, unchanged = os.fspath(path), f"{os.fspath(path)} was not loaded, nothing was changed"
         shared: list[tuple[Checkpoint, OptimizerSpec | None]] = []
         encoders: dict[Key, KeyEncoder] = {}
+        header = Checkpoint()
+        source: Source = SavedFile(Path(name))
 
         def read() -> str:
+            nonlocal header, source
+            source = find_checkpoint(name)
             if self._shares:
-                shared.append(self._fitting(name, values))
-            header = read_header(name)
+                shared.append(self._fitting(source, values))
+            header = source.header() if values or not isinstance(source, SavedFile) else read_header(name)
             if values:
-                encoders.update(self._encoders(name, header))
-            return f"the file with digest {header.digest}"
+                check_user_state(header.extra.get(USER_STATE, {}))
+                own = self._read_own(source)
+                encoders.update(self._encoders(source, header, own))
+                header.registered |= own.registered
+            return f"the file with digest {header.digest}" if header.digest else f"round {source.round}"
 
         def write() -> None:
             for checkpoint, optimizer in shared:
@@ -128,15 +176,24 @@ class DistState:
                 with self._calls.showing("loading keys", self._size()):
                     for key in self._keys.values():
                         arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
-                        write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
+                        if arrays or not values:
+                            write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
 
-        self._together("load", read, f"{name} was not loaded, nothing was changed")
+        self._together("load", read, unchanged)
+        if values:
+            with ExitStack() as stack:
+                restoring = self._registry.restoring(header, str(source))
+                self._together("state loaded", lambda: stack.enter_context(restoring), unchanged)
         self._together("loaded", write, f"{name}: the servers may hold parts of it now, load or broadcast again")
         for key, encoder in encoders.items():
             self._keys[key].encoder = encoder
-        if values and self._shares:
-            _warn_of_missing_ranks(name, self._num_workers)
+        for rank in sorted(source.ranks() - set(range(self._num_workers))) if values and self._shares else ():
+            log.warning(
+                "%s is not loaded, since this job has no rank %s: what that worker had not sent yet is lost. "
+                "Load with as many workers as saved to keep it", source.worker_file(rank), rank,
+            )  # fmt: skip
         self._settings.learn_optimizer()
+        return header
 
     # --- the shared file ------------------------------------------------------------------------------------------
 
@@ -160,12 +217,13 @@ class DistState:
             checkpoint.extra[WORKERS] = self._num_workers
         return checkpoint
 
-    def _fitting(self, path: str, values: bool) -> tuple[Checkpoint, OptimizerSpec | None]:
+    def _fitting(self, source: Source, values: bool) -> tuple[Checkpoint, OptimizerSpec | None]:
         """Read and check the file. Return its content, and the optimizer to install with it."""
         extents = {key.key: (key.template.shape, key.dtype) for key in self._keys.values()}
         spec = self._settings.optimizer()
         installed = None if spec is None else create_optimizer(spec)
-        checkpoint, optimizer = load_state(path, extents, installed, values=values)
+        checkpoint, optimizer = load_state(source, extents, installed, values=values)
+        path = str(source)
         if checkpoint.optimizer is None or optimizer is None:
             return checkpoint, None
         spread = [key.key for key in self._keys.values() if not key.on_one_server and len(key.chunks) > 1]
@@ -178,28 +236,33 @@ class DistState:
 
     # --- the file of this rank ------------------------------------------------------------------------------------
 
-    def _path(self, path: str) -> Path:
-        return Path(f"{path}.rank{self._rank}")
-
     def _rounds(self) -> dict[Key, int]:
         return {key.key: key.rounds_in_all for key in self._keys.values()}
 
-    def _save_unsent(self, path: str, keep: bool) -> None:
-        """Write what this rank's encoders hold, or remove an older file."""
+    def _stage_own(self, saved: SavedFile) -> None:
+        """Write what this rank's encoders hold, and its own registered state, if there is any."""
         found = {key.key: unsent_arrays(key, self._all_here) for key in self._keys.values()}
-        arrays, file = {key: unsent for key, unsent in found.items() if unsent}, self._path(path)
-        if arrays and keep:
-            write_checkpoint(file, Checkpoint(arrays, rounds=self._rounds(), save=read_header(path).save))
-            return
-        try:
-            file.unlink(missing_ok=True)
-        except OSError as error:
-            raise CheckpointError(f"{file}, of an earlier save, cannot be removed: {error}", path=str(file)) from error
+        arrays, registered = {key: unsent for key, unsent in found.items() if unsent}, self._registry.copies(False)
+        file = staged(saved.worker_file(self._rank))
+        if arrays or registered:
+            save = read_header(staged(saved.path)).save
+            write_checkpoint(file, Checkpoint(arrays, rounds=self._rounds(), save=save, registered=registered))
+        else:
+            _remove(file)
 
-    def _encoders(self, path: str, header: Checkpoint) -> dict[Key, KeyEncoder]:
+    def _read_own(self, source: Source) -> Checkpoint:
+        try:
+            return source.read_worker(self._rank)
+        except CheckpointError as error:
+            if isinstance(source, SavedFile):
+                raise
+            if source.ranks():  # a periodic checkpoint is complete without the workers' files
+                log.warning("rank %d starts without its residuals and its own state: %s", self._rank, error)
+            return Checkpoint()
+
+    def _encoders(self, source: Source, header: Checkpoint, saved: Checkpoint) -> dict[Key, KeyEncoder]:
         """Return new encoders that hold what this rank had not sent, and the number of its pushes."""
-        saved = self._read_unsent(path, header.save)
-        file, rounds = str(self._path(path)), header.rounds | saved.rounds
+        path, file, rounds = str(source), str(source.worker_file(self._rank)), header.rounds | saved.rounds
         for name in saved.arrays:
             if name not in self._keys:
                 text = f"{file}: what is kept of key {name!r} belongs to no key here: call init first"
@@ -222,24 +285,11 @@ class DistState:
                 f"{path} holds sums of increments of {workers} workers, this job has {self._num_workers}: load it with "
                 f"as many workers", path=path, key=key,
             )  # fmt: skip
-        if not any(map(_accumulates, arrays)):
+        if not any(map(accumulates, arrays)):
             raise CheckpointError(
                 f"{path} holds the servers' sum of increments of key {key!r}, but there is no state of the codec in "
-                f"{self._path(path)}: keep the files PATH.rankN together", path=path, key=key,
+                f"{path}.rank{self._rank}: keep the files PATH.rankN together", path=path, key=key,
             )  # fmt: skip
-
-    def _read_unsent(self, path: str, save: str) -> Checkpoint:
-        file = self._path(path)
-        try:
-            exists = file.exists()
-        except OSError as error:
-            raise CheckpointError(f"{file} cannot be read: {error}", path=str(file)) from error
-        if not exists:
-            return Checkpoint()
-        if read_header(file).save != save:
-            log.warning("%s belongs to another save than %s and is left alone: nothing unsent is restored", file, path)
-            return Checkpoint()
-        return read_checkpoint(file)
 
     # --- all ranks ------------------------------------------------------------------------------------------------
 
@@ -291,7 +341,7 @@ def unsent_arrays(key: DistKey, increments: bool) -> Arrays:
     return {
         name if name == RESIDUAL else CODEC + name: array
         for name, array in encoder_state(key.encoder).items()
-        if increments or not _accumulates(name)
+        if increments or not accumulates(name)
     }
 
 
@@ -299,7 +349,7 @@ def _has_increments(names: Iterable[str]) -> bool:
     return any(name.startswith(SERVER_INCREMENTS) for name in names)
 
 
-def _accumulates(name: str) -> bool:
+def accumulates(name: str) -> bool:
     """Is this array of `KeyEncoder.state` of a codec that sends increments?"""
     if not name.startswith("state/"):
         return False
@@ -309,14 +359,8 @@ def _accumulates(name: str) -> bool:
         return False
 
 
-def _warn_of_missing_ranks(path: str, workers: int) -> None:
-    """Say whose unsent gradient is lost when a save of more workers than this job has is loaded."""
-    save, files = read_header(path).save, Path(path).parent.glob(f"{glob.escape(Path(path).name)}.rank*")
-    for file in sorted(files):
-        rank = file.name.rpartition(".rank")[2]
-        with suppress(CheckpointError):  # a damaged one is of no use to anybody
-            if rank.isdecimal() and int(rank) >= workers and read_header(file).save == save:
-                log.warning(
-                    "%s is not loaded, since this job has no rank %s: what that worker had not sent yet is lost. "
-                    "Load with as many workers as saved to keep it", file, rank,
-                )  # fmt: skip
+def _remove(file: Path) -> None:
+    try:
+        file.unlink(missing_ok=True)
+    except (OSError, ValueError) as error:
+        raise CheckpointError(f"{file}, of an earlier save, cannot be removed: {error}", path=str(file)) from error

@@ -17,12 +17,12 @@ from typing import Any
 
 import msgspec
 
-from kvstore.checkpoint.format import Checkpoint, read_checkpoint
-from kvstore.checkpoint.periodic import Snapshot, read_snapshot
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
 from kvstore.checkpoint.state import check_states, filled_encoder
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
-from kvstore.dist.saving.checkpoint import unsent_arrays
+from kvstore.dist.saving.checkpoint import accumulates, unsent_arrays
 from kvstore.dist.saving.chunk_states import write_key
 from kvstore.dist.settings import JobSettings
 from kvstore.errors import CheckpointError
@@ -38,18 +38,23 @@ log = logging.getLogger("kvstore")
 class Resumption:
     """Holds what the job has not taken from the snapshot yet. Each rank has its file, and rank 0 the servers' too."""
 
-    def __init__(self, snapshot: Snapshot, calls: Calls, settings: JobSettings, rank: int, num_workers: int) -> None:
+    def __init__(self, snapshot: Source, calls: Calls, settings: JobSettings, rank: int, num_workers: int) -> None:
         """Read the snapshot. Raises CheckpointError."""
         self._name = str(snapshot)
         self._calls = calls
         self._settings = settings
-        self._saved = read_snapshot(snapshot) if rank == 0 else Checkpoint()
+        self._saved = read_for_resume(snapshot) if rank == 0 else Checkpoint()
         self._rank = rank
         self._per_rank: dict[Key, Arrays] = {}
+        self._own_state: dict[str, NDArray] = {}
         self._why_no_file = ""
         """Why this rank's file could not be read. It is logged once, and only if the rank needs that file."""
         try:
-            self._per_rank = read_checkpoint(snapshot.worker_file(rank)).arrays
+            own = snapshot.read_worker(rank)
+            self._per_rank, self._own_state = own.arrays, own.registered
+            if isinstance(snapshot, SavedFile) and not own.save:
+                self._why_no_file = f"there is no {snapshot.worker_file(rank)} of this save"
+                self._own_state = self._saved.registered  # a local store has it in the same file
         except CheckpointError as error:
             self._why_no_file = str(error)
         if rank == 0 and (absent := sorted(snapshot.ranks() - set(range(num_workers)))):
@@ -63,9 +68,13 @@ class Resumption:
 
     def kept_state(self, name: str, replicated: bool) -> NDArray | None:
         """Return the bytes that a binding saved under this name by `DistStore.keep`, or None."""
-        if not replicated:
+        if not replicated and name not in self._own_state:
             self._warn_of_missing_file()
-        return (self._saved.arrays if replicated else self._per_rank).pop(name, {}).get(VALUE)
+        return (self._saved.registered if replicated else self._own_state).pop(name, None)
+
+    def optional_state(self, name: str) -> NDArray | None:
+        """Return bytes of this rank that only a file of `save` has, or None."""
+        return self._own_state.pop(name, None)
 
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
         """Return the values with which new keys go on, of those that the snapshot has.
@@ -87,7 +96,7 @@ class Resumption:
         """
         for key, value in values.items():
             unsent = {name.removeprefix(CODEC): array for name, array in self._per_rank.pop(key.key, {}).items()}
-            filled_encoder(self._name, key.encoder, unsent)
+            filled_encoder(self._name, key.encoder, {name: unsent[name] for name in unsent if not accumulates(name)})
             if key.key in self._saved.arrays:
                 self._made[key.key] = key
                 self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
@@ -163,6 +172,9 @@ class Resumption:
         self._has_pushed, self._restored = True, []
         if self._optimizer is None and self._saved.optimizer is not None:
             log.warning("%s has the state of the optimizer %r, but none is set", self._name, self._saved.optimizer_name)
+        if left_state := self._saved.registered.keys() | self._own_state.keys():
+            text = "%s holds the state of %d more objects than the script has registered: call register_state as before"
+            log.warning(text, self._name, len(left_state))
         if left := (self._saved.arrays.keys() | self._per_rank.keys()) - self._made.keys():
             named = ", ".join(sorted(map(repr, left))[:5])
             log.warning("%s has %d keys that the script has not made: %s. Renamed?", self._name, len(left), named)

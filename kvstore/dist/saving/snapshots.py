@@ -19,7 +19,15 @@ from functools import partial
 from pathlib import Path
 
 from kvstore.checkpoint.format import Checkpoint, write_checkpoint
-from kvstore.checkpoint.periodic import PAUSE_BUDGET, HeldChunk, Snapshot, jobs_resumed, short_name, write_part
+from kvstore.checkpoint.periodic import (
+    PAUSE_BUDGET,
+    HeldChunk,
+    Snapshot,
+    jobs_resumed,
+    latest_worker_state,
+    short_name,
+    write_part,
+)
 from kvstore.config import Config
 from kvstore.dist.calls import Calls
 from kvstore.dist.key import DistKey
@@ -79,6 +87,10 @@ class Snapshots:
             (self._replicated if replicated else self._per_rank)[name] = copy
             self._machine.member.holds_model |= replicated
 
+    def latest_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """Return the name and content of the latest file that one of these workers has written in this job."""
+        return latest_worker_state(self._folder, short_name(self._machine.member.job), ranks) if self._on else None
+
     @property
     def due(self) -> bool:
         """Does a snapshot follow the current step?"""
@@ -115,9 +127,9 @@ class Snapshots:
         if not all((Role.WORKER, rank) in self._machine.member.gone for rank in range(self._rank)):
             return
         if busy:
-            log.warning("no snapshot of round %d: the one before is still being written", number)
+            log.warning("no checkpoint of round %d: the one before is still being written", number)
         elif self._replicated and not self._folder.is_dir():
-            log.warning("no snapshot of round %d: rank %d finds no folder %s", number, self._rank, self._folder)
+            log.warning("no checkpoint of round %d: rank %d finds no folder %s", number, self._rank, self._folder)
         else:
             self._announced = self._round + 1
             message = AnnounceSnapshot(sequence=0, rank=self._rank, round=self._announced)
@@ -164,7 +176,7 @@ class Snapshots:
         def failed(error: KVStoreError) -> None:
             self._on = self._on and not isinstance(error, ConfigError)  # the next one would fail alike
             if not isinstance(error, ClosedError):
-                log.warning("no snapshot of round %d: %s", number, error)
+                log.warning("no checkpoint of round %d: %s", number, error)
 
         requests = []
         for server in range(self._num_servers):
@@ -174,7 +186,7 @@ class Snapshots:
                 rounds=[key.round for key in there], user_state=user_state, with_model=with_model,
             )  # fmt: skip
             requests.append(Request(server_address(server), message))
-        self._writing = self._calls.start(f"snapshot of round {number}", requests, failed=failed, longer=WRITING)
+        self._writing = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITING)
 
     def _is_time(self, rounds: int, keys: Mapping[Key, DistKey], busy: bool) -> bool:
         """Should a snapshot follow so many rounds? `busy`: the one before is being written."""
@@ -193,4 +205,4 @@ def _logging_failure(number: int, act: Callable[[], object]) -> None:
     try:
         act()
     except KVStoreError as error:
-        log.warning("this worker writes nothing to the snapshot of round %d: %s", number, error)
+        log.warning("this worker writes nothing to the checkpoint of round %d: %s", number, error)

@@ -132,13 +132,13 @@ def test_the_one_before_is_used_and_the_reason_told(
 def test_parts_of_two_jobs_are_no_snapshot(tmp_path: Path) -> None:
     write_part(Snapshot(tmp_path, 5, "aaaaaaaa", 2), 0, [], OPTIMIZER, {})
     write_part(Snapshot(tmp_path, 5, "bbbbbbbb", 2), 1, [], OPTIMIZER, {})
-    with pytest.raises(CheckpointError, match="holds no whole snapshot"):
+    with pytest.raises(CheckpointError, match="holds no whole checkpoint"):
         latest_whole(tmp_path)
 
 
 @pytest.mark.parametrize("folder", ["", "missing"])
 def test_nothing_to_go_on_from(folder: str, tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"no snapshot: name the folder|cannot be read"):
+    with pytest.raises(CheckpointError, match=r"no checkpoint: name the|cannot be read"):
         latest_whole(tmp_path / folder)
 
 

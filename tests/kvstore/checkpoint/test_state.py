@@ -12,6 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
+from kvstore.checkpoint.layouts import SavedFile
 from kvstore.checkpoint.state import (
     Extent,
     filled_encoder,
@@ -54,7 +55,7 @@ def load(tmp_path: Path) -> Callable[..., tuple[Checkpoint, Optimizer[Any] | Non
 
     def load(checkpoint: Checkpoint, optimizer: Optimizer[Any] | None, keys: Any = KEYS, **options: bool) -> Any:
         write_checkpoint(tmp_path / "file", checkpoint)
-        return load_state(str(tmp_path / "file"), keys, optimizer, **options)
+        return load_state(SavedFile(tmp_path / "file"), keys, optimizer, **options)
 
     return load
 
@@ -160,10 +161,10 @@ def test_the_optimizer_of_a_file_takes_the_place_of_the_stores(load: Any, tmp_pa
     rule = installed("nag", learning_rate=0.5, momentum=0.9)
     save_state(tmp_path / "file", saved(), rule.spec)
     for here in (None, installed("adam")):
-        _, found = load_state(str(tmp_path / "file"), KEYS, here)
+        _, found = load_state(SavedFile(tmp_path / "file"), KEYS, here)
         assert found is not None and found.spec == rule.spec and type(found) is type(rule)
     save_state(tmp_path / "file", saved(), rule.spec, dump_optimizer=False)
-    assert load_state(str(tmp_path / "file"), KEYS, NAG)[1] is NAG
+    assert load_state(SavedFile(tmp_path / "file"), KEYS, NAG)[1] is NAG
     for wrong in ({"name": "nobodys", "params": {}}, {"name": "adam"}, {"name": "adam", "params": {"x": 1}}):
         with pytest.raises(CheckpointError, match="file holds an optimizer that cannot be used"):
             load(Checkpoint(optimizer=wrong), None, {})

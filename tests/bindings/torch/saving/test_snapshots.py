@@ -82,7 +82,7 @@ def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     make_job(snapshot_dir=str(tmp_path), snapshot_every=3).parallel(partial(train, keeps=False))
-    assert caplog.text.count("give the scheduler to keep()") == 1
+    assert caplog.text.count("call register_state(scheduler)") == 1
     latest_whole(tmp_path).part(1).unlink()
     first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
     assert first == second and first[0] == 3
@@ -188,4 +188,4 @@ def test_a_forgotten_scheduler_is_told_of_long_before_the_first_snapshot(
     make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     make_job(snapshot_dir=str(tmp_path), snapshot_every=1000).parallel(partial(train, keeps=False))
-    assert caplog.text.count("give the scheduler to keep()") == 1
+    assert caplog.text.count("call register_state(scheduler)") == 1

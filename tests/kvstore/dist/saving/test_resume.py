@@ -18,7 +18,7 @@ MakeJob = Callable[..., Any]
 
 @pytest.fixture
 def saved(tmp_path: Path) -> str:
-    """A snapshot of round 40 by two servers: key 'w' is [1, 2, 3, 4], its momentum 1, the learning rate 0.5."""
+    """A checkpoint of round 40 by two servers: key 'w' is [1, 2, 3, 4], its momentum 1, the learning rate 0.5."""
     snapshot = Snapshot(tmp_path, 40, "00000000", 2)
     optimizer = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.5}}
     for server, value in enumerate(([1, 2], [3, 4])):
@@ -51,7 +51,7 @@ def test_values_state_and_learning_rate_go_on(
         assert state == {"epoch": 3}
         np.testing.assert_array_equal(first, [1, 2, 3, 4])
         np.testing.assert_array_equal(second - first, np.full(4, -1))
-    assert any("learning rate goes on as in the snapshot of round 40" in text for text in caplog.messages)
+    assert any("learning rate goes on as in the checkpoint of round 40" in text for text in caplog.messages)
 
 
 def test_only_the_first_broadcast_takes_the_saved_value(make_job: MakeJob, saved: str) -> None:
@@ -62,7 +62,7 @@ def test_only_the_first_broadcast_takes_the_saved_value(make_job: MakeJob, saved
 
 
 def test_another_shape_is_refused(make_job: MakeJob, saved: str) -> None:
-    with pytest.raises(ArrayError, match="the value in the snapshot of round 40"):
+    with pytest.raises(ArrayError, match="the value in the checkpoint of round 40"):
         make_job(resume=saved).stores[0].init("w", np.zeros(5, np.float32))
 
 
@@ -97,7 +97,7 @@ def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
         if store._snapshots._writing is not None:
             store._snapshots._writing.join(20)
     (text,) = caplog.messages
-    assert "no snapshot of round 1: no optimizer is set on the servers" in text
+    assert "no checkpoint of round 1: no optimizer is set on the servers" in text
     assert list(tmp_path.iterdir()) == []
 
 
@@ -157,7 +157,7 @@ def test_files_of_workers_that_are_damaged_missing_or_left_over(
     latest.worker_file(1).write_bytes(latest.worker_file(1).read_bytes()[:-1])
     before = latest_whole(tmp_path)
     assert before.round == 3
-    assert caplog.messages == [f"the snapshot of round 4 is not used: {latest.worker_file(1)} is missing or damaged"]
+    assert caplog.messages == [f"the checkpoint of round 4 is not used: {latest.worker_file(1)} is missing or damaged"]
     before.worker_file(1).unlink()
     assert latest_whole(tmp_path) == latest
     caplog.clear()

@@ -1,0 +1,68 @@
+"""A replacement worker gets the registered state, or is told what it lacks."""
+
+from __future__ import annotations
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+tell = wait_for = None  # of the prelude that every worker's script begins with
+
+
+def train_and_lose_a_worker():
+    """Rank 1 dies at step 30. Return the final rate, and how many updates Adam knew of at the start."""
+    import os
+
+    import torch
+
+    from kvstore.bindings.torch import LocalSteps
+
+    class DataPosition:
+        state_dict, load_state_dict = dict, lambda self, state: None
+
+    net = torch.nn.Linear(4, 1)
+    adam = torch.optim.Adam(net.parameters(), lr=0.01)
+    schedule = torch.optim.lr_scheduler.LinearLR(adam, 1.0, 0.1, 100)
+    local = LocalSteps(net, sync_every=5)
+    kv = local.kvstore
+    local.register_state(adam, schedule, *[DataPosition()] * kv.replaces)
+    known = int(adam.state[net.weight].get("step", 0))
+    while local.steps < 60:
+        if kv.rank == 1 and not kv.replaces and local.steps == 30:
+            os.kill(os.getpid(), 9)
+        if kv.replaces:
+            tell("back")
+        elif local.steps == 45:
+            wait_for("back")
+        adam.zero_grad()
+        net(torch.ones(4)).square().sum().backward()
+        for stepping in (adam, schedule, local):
+            stepping.step()
+    kv.close()
+    return [adam.param_groups[0]["lr"], known]
+
+
+@pytest.mark.processes
+def test_a_replacement_continues_the_schedule_with_a_checkpoints_optimizer(run_job, preloaded):
+    options = ["--max-restarts", "1", "--checkpoint-every", "2"]
+    with run_job.start(train_and_lose_a_worker, options=options, python=preloaded) as job:
+        result = job.finish()
+    (rate, _), (replacements_rate, known) = result.ok()
+    assert rate == pytest.approx(0.01 * (1 - 0.9 * 60 / 100)) == replacements_rate
+    assert known in (10, 20, 30, 40)
+    assert "takes the state of Adam from rank" in result.output
+    assert "lacks the state of DataPosition" in result.output
+
+
+def test_schedulers_catch_up_only_if_they_step_with_the_training(caplog):
+    from kvstore.bindings.torch.replacement import ScheduleCatchUp
+
+    optimizers = [torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0) for _ in range(2)]
+    per_step, per_epoch = (torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5) for optimizer in optimizers)
+    catch_up = ScheduleCatchUp(rank=1)
+    catch_up.add([optimizers[0], per_step, per_epoch])
+    optimizers[0].step()
+    per_step.step()
+    catch_up.advance_to(4)
+    assert (per_step.get_last_lr(), per_epoch.get_last_lr()) == ([1 / 16], [1.0])
+    assert caplog.text.count("its ExponentialLR is at step 0") == 1
