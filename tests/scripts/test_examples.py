@@ -18,6 +18,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
+from tests.docs.markdown import python_blocks
+
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
 SMALL = {
@@ -160,7 +162,7 @@ def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloade
 def test_the_page_about_hugging_face_shows_lines_of_the_example() -> None:
     example = (ROOT / "scripts/examples/lora.py").read_text().replace("  # fmt: skip", "").splitlines()
     page = (ROOT / "docs/how_to/huggingface.md").read_text().split("In a loop of your own")[0]
-    shown = re.findall("^    (?!.*\\.\\.\\.)(.+)", page, re.MULTILINE)
+    shown = [line for block in python_blocks(page) for line in block.splitlines() if "..." not in line]
     assert len(shown) == 7
     assert set(shown) <= set(example)
 
