@@ -78,7 +78,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         every 2 to 30 seconds, depending on the size of the model. A job resumes from this directory if it holds a
         checkpoint.
     resume: a checkpoint directory or saved file to resume from. The supervisor replaces it by the checkpoint it chose.
-    max_restarts: how many failures the supervisor recovers from. Default: 0, torchrun's `--max-restarts`, 10 on Ray.
+    max_restarts: how many failures the supervisor recovers from. Default: 0, but 10 under Ray.
     dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
     imports: modules that servers import, separated by commas, to register optimizers and codecs.
     remote_workers: how many workers of `kvstore-server launch` join from other machines.

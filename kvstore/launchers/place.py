@@ -39,8 +39,6 @@ class Adapter(Protocol):
     """What differs between launchers that start all workers of a job together. `timeout` is in seconds."""
 
     place: Place
-    max_restarts: int
-    """The default of KVSTORE_MAX_RESTARTS."""
 
     def new_job(self, config: Config) -> Job:
         """On rank 0: return the job's id, its secret and the scheduler's port (0 for any)."""

@@ -29,7 +29,6 @@ class Slurm:
 
     MARK = "SLURM_STEP_NODELIST"
     """The variable by which a task of srun is recognized. sbatch sets others too, but no SLURM_STEP_*."""
-    max_restarts = 0
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         """Raises ConfigError: a variable is missing, or rank 0 is not on the first machine."""

@@ -84,8 +84,7 @@ def _start(
     if adapter.is_first_on_machine(job, timeout) and (share.scheduler or share.servers):
         if job["snapshot_dir"] and not share.scheduler:
             read_marker(job, timeout)
-        restarts = adapter.max_restarts if config.max_restarts is None else config.max_restarts
-        supervised = Supervised({**settings, **job, "checkpoint_dir": None, "max_restarts": restarts}, share, timeout)
+        supervised = Supervised({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervised.stop)
         on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
         job |= supervised.settings if share.scheduler else {}

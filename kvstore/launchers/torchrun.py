@@ -25,7 +25,6 @@ class Torchrun:
 
     def __init__(self, environment: Mapping[str, str]) -> None:
         self.place = read_place(environment, _VARIABLES)
-        self.max_restarts = max(int(environment.get("TORCHELASTIC_MAX_RESTARTS", 0)), 0)
 
     def new_job(self, config: Config) -> Job:
         return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}

@@ -107,7 +107,7 @@ def launch():
 def torchrun():
     """What the command runs on two nodes, in processes that import PyTorch only once."""
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
-    assert run([sys.executable, "-c", WORKER + TORCHRUN, f"127.0.0.1:{free_port()}"]) == 0
+    assert run([sys.executable, "-c", WORKER + TORCHRUN, f"127.0.0.1:{free_port()}"], KVSTORE_MAX_RESTARTS="1") == 0
 
 
 def slurm():
