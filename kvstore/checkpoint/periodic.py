@@ -1,4 +1,4 @@
-"""Snapshots: what a job held after one round, so that it can go on from there when everything died.
+"""Periodic checkpoints (snapshots): what a job held after one round, and how they are named, found and pruned.
 
 Each server writes its chunks to a part such as DIR/round-400.3f2a9c1e.server-0-of-2, in the format of `save`. Where the
 workers hold the model, one of them writes it as if it were one more server. The names say how many parts there are, so

@@ -1,4 +1,4 @@
-"""When a job with `launch --snapshot-dir` takes a snapshot: one worker tells all servers, between two of its steps.
+"""When a job with `--checkpoint-dir` takes a snapshot: one worker tells all servers, between two of its steps.
 
 A step is over when a key is about to be pushed for the next time. All ranks count the same rounds, so what this worker
 has pushed of each key until then is the same moment for all of them, and for keys that are not pushed at every step.
