@@ -143,7 +143,7 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
         chosen = read_gossip_settings(**{name: settings.pop(name) for name in settings.keys() - ENVIRONMENT.keys()})
         with _job(settings, REQUIRED_FOR_GOSSIP) as config:
             return _placed(GossipStore(config, chosen), config)
-    from kvstore.dist.store import DistStore
+    from kvstore.distributed.store import DistStore
 
     with _job(settings, REQUIRED) as config:
         store = _JOINED[name] = _placed(DistStore(name, config, average), config)

@@ -65,7 +65,7 @@ def serve(listener: socket.socket) -> list[str]:
             import torch._dynamo  # by the first step of an optimizer
 
             import kvstore.bindings.torch
-            import kvstore.dist.store
+            import kvstore.distributed.store
 
             assert sklearn and torch and kvstore
         if connection.recv(1) == b"+":  # half as long again as PyTorch, and few programs need it

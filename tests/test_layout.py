@@ -51,7 +51,7 @@ LAYERS = (
     ("store",),
     ("optimizer",),
     ("checkpoint",),
-    ("local", "dist", "gossip", "launchers"),
+    ("local", "distributed", "gossip", "launchers"),
     ("__init__",),
     ("server", "bindings"),
 )
@@ -195,7 +195,7 @@ def test_our_folder_does_not_shadow_the_standard_compression_package() -> None:
 
 
 def layer_name(module: str) -> str:
-    """`kvstore.dist.store` belongs to `dist`, `kvstore` itself to `__init__`."""
+    """`kvstore.distributed.store` belongs to `distributed`, `kvstore` itself to `__init__`."""
     return [*module.split("."), "__init__"][1]
 
 

@@ -10,7 +10,7 @@ from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError, OperationTimeoutError, PeerLeftError
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view

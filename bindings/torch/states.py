@@ -25,7 +25,7 @@ from kvstore.bindings.torch.replacement import is_schedule
 from kvstore.bindings.torch.store import BindingKeys, Store, broadcast_tensors, open_store
 from kvstore.checkpoint.format import Checkpoint, replaced, safetensors_frames
 from kvstore.checkpoint.registry import Entry, Registry
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.local.store import LocalStore
 from kvstore.store import KVStore

@@ -17,7 +17,7 @@ from kvstore import create, joined, store_name
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.parameters import refused
 from kvstore.compression.registry import codec_class, parse_params
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.machines.handle import Handle
 from kvstore.store import BaseStore, KVStore

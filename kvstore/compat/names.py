@@ -11,7 +11,12 @@ from typing import Any
 OPTIMIZER_GROUP = "kvstore.optimizers"
 """The earlier name of the entry-point group `gradkv.optimizers`, which takes precedence."""
 
-MODULES = {"kvstore.compression.twobit": "kvstore.compression.codecs.twobit"}
+MODULES = {
+    "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",
+    "kvstore.dist.store": "kvstore.distributed.store",
+}
+PACKAGES = ("kvstore.dist",)
+"""Packages that exist only as the parents of some of `MODULES`."""
 MEMBERS = {
     "kvstore.compression.codec": {
         **dict.fromkeys(("payload_bytes", "payload_integer", "payload_number"), "kvstore.compression.payloads"),
@@ -33,6 +38,8 @@ class MovedModules:
     """An import finder and loader for `MODULES`. It belongs at the end of `sys.meta_path`."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name in PACKAGES:
+            return ModuleSpec(name, None, is_package=True)
         return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:

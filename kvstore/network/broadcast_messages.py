@@ -1,4 +1,4 @@
-"""The messages by which a broadcast avoids sending shared values; `kvstore/dist/startup/broadcast` has their order."""
+"""The messages by which a broadcast avoids sending shared values; see `kvstore/distributed/startup/broadcast`."""
 
 from __future__ import annotations
 

@@ -240,7 +240,7 @@ class ValueEntry(Entry, frozen=True):
 class KeyEntry(Entry, frozen=True):
     """A key as one worker sees it at its `epoch`-th assignment, which follows `round` pushes of that worker.
 
-    `DistKey` in `kvstore/dist/key.py` has the other fields. Rank 0 alone decides `on_one_server`, `first` and
+    `DistKey` in `kvstore/distributed/key.py` has the other fields. Rank 0 alone decides `on_one_server`, `first` and
     `extrapolated`.
     """
 

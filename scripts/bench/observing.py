@@ -18,10 +18,10 @@ import numpy as np
 
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.config import Config
-from kvstore.dist.exchange import push_parts
-from kvstore.dist.key import DistKey
-from kvstore.dist.report import Reporter
-from kvstore.dist.worker import WorkerMachine
+from kvstore.distributed.exchange import push_parts
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.report import Reporter
+from kvstore.distributed.worker import WorkerMachine
 from kvstore.machines.member import Member
 from kvstore.machines.trace import Timer
 from kvstore.network.messages import ProcessStatus, Status

@@ -3,7 +3,7 @@
 Without `min_workers`, every round needs every worker. With it, rounds go on without a lost worker while at least so
 many are left. The process that takes its place has a higher `life` number, by which the server tells it from its
 predecessor, should that wake up. Nobody waits for the newcomer until it enters the rounds of a key, which it does just
-before its first push (`kvstore/dist/startup/assign`).
+before its first push (`kvstore/distributed/startup/assign`).
 """
 
 from __future__ import annotations

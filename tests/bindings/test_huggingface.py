@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
 from tests.kvstore.conftest import wait_for_snapshot
 

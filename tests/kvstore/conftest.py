@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import pytest
 
 from kvstore.config import Config, read_config
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.machines.loop import Loop
 from kvstore.machines.member import Member
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint, split_tcp

@@ -16,12 +16,12 @@ from kvstore.compression.kernels.philox import key_hash
 from kvstore.compression.policy import RAW, CompressionPolicy, policy_to_json
 from kvstore.compression.registry import parse_params
 from kvstore.config import Config
-from kvstore.dist.exchange import pull_parts, push_parts, refusals
-from kvstore.dist.key import Destination, DistKey
-from kvstore.dist.operation import UNTIL_DEADLINE, Operation, Part, Request
-from kvstore.dist.settings import to_all_servers
-from kvstore.dist.startup.assign import assignments, declarations
-from kvstore.dist.worker import WorkerMachine
+from kvstore.distributed.exchange import pull_parts, push_parts, refusals
+from kvstore.distributed.key import Destination, DistKey
+from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Part, Request
+from kvstore.distributed.settings import to_all_servers
+from kvstore.distributed.startup.assign import assignments, declarations
+from kvstore.distributed.worker import WorkerMachine
 from kvstore.errors import NonFiniteError
 from kvstore.machines.machine import SCHEDULER, Send
 from kvstore.machines.member import Member

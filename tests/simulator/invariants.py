@@ -6,9 +6,9 @@ import math
 from functools import singledispatch
 from typing import Any
 
-from kvstore.dist.lane import Lane
-from kvstore.dist.session import Session
-from kvstore.dist.worker import WorkerMachine
+from kvstore.distributed.lane import Lane
+from kvstore.distributed.session import Session
+from kvstore.distributed.worker import WorkerMachine
 from kvstore.machines.member import Member, MemberState
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.server.gossip.gather import Gathering

@@ -63,7 +63,7 @@ def test_every_store_is_described() -> None:
 
 def test_the_open_store_of_a_process_is_found_by_its_name(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(average=True)
-    monkeypatch.setattr("kvstore.dist.store.DistStore", lambda *_: job.stores[0])  # it has joined already
+    monkeypatch.setattr("kvstore.distributed.store.DistStore", lambda *_: job.stores[0])  # it has joined already
     assert joined("dist_sync") is None
     with kvstore.create("dist_sync", root_uri="h", root_port=1, num_workers=1, num_servers=1) as store:
         assert store.average

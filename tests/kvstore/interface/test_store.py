@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.dist.store import DistStore
+from kvstore.distributed.store import DistStore
 from kvstore.errors import NotSupportedError
 from kvstore.gossip.store import GossipStore
 from kvstore.local.store import LocalStore

@@ -141,7 +141,9 @@ def test_both_groups_of_optimizer_entry_points_are_read(tmp_path, monkeypatch):
 def test_earlier_imports():
     from kvstore.compression.codec import CompressionType
     from kvstore.compression.twobit import TwoBit
+    from kvstore.dist.store import DistStore
 
+    assert DistStore is importlib.import_module("kvstore.distributed.store").DistStore
     assert registry.codec_class(CompressionType.TWO_BIT) is TwoBit
     assert {*CompressionType} <= {*registry.known_names()}
     assert sys.modules["kvstore.compression.twobit"].__spec__.name == TwoBit.__module__

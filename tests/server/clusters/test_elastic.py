@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.dist.startup.assign import assignments
+from kvstore.distributed.startup.assign import assignments
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Exited
 from kvstore.server.scheduler.membership import LINGER

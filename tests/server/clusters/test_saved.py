@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.dist.saving.chunk_states import read_states
+from kvstore.distributed.saving.chunk_states import read_states
 from kvstore.terms import Role
 
 MakeCluster = Callable[..., Any]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, read_snapshot, resume_text, resumed
-from kvstore.dist.saving.snapshots import Snapshots
+from kvstore.distributed.saving.snapshots import Snapshots
 from kvstore.errors import KVStoreError
 from kvstore.terms import Role
 from tests.simulator.network import Faults
@@ -132,12 +132,12 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     cluster.set_optimizer("sgd", learning_rate=1)
     (worker,) = cluster.workers
     key, announced = worker.keys["w"], []
-    monkeypatch.setattr("kvstore.dist.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
+    monkeypatch.setattr("kvstore.distributed.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
     calls: Any = Calls(worker)
     snapshots = Snapshots(calls, cluster.config, cluster.simulator.machine(worker.name), 0)
     monkeypatch.setattr(type(key), "nbytes", megabytes * 1e6)
     finished = SimpleNamespace(start=lambda: None, is_alive=lambda: False)
-    monkeypatch.setattr("kvstore.dist.saving.snapshots.threading", SimpleNamespace(Thread=lambda **_: finished))
+    monkeypatch.setattr("kvstore.distributed.saving.snapshots.threading", SimpleNamespace(Thread=lambda **_: finished))
     snapshots.keep("average", lambda: np.zeros(copied * 10**6, np.uint8), replicated=False)
     for second in range(61):  # a round takes one
         snapshots.before_push([key], worker.keys, {})

@@ -1,0 +1,323 @@
+"""The callers' end of the worker's thread: starts operations, waits for them, remembers errors that nobody has seen."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+from kvstore.config import Config
+from kvstore.distributed.operation import Answer, Operation, Part, Request, pushed_bytes
+from kvstore.distributed.worker import WorkerThread
+from kvstore.errors import KVStoreError, OperationTimeoutError
+from kvstore.machines.handle import Handle
+from kvstore.machines.interrupts import held, interruptible, postpone
+from kvstore.machines.thread import AtExit
+from kvstore.machines.transfer import Transfer
+
+log = logging.getLogger("kvstore")
+
+GRACE = 5.0
+"""Seconds a caller waits beyond an operation's own deadline, which the worker's thread enforces."""
+WAVE = 16
+"""Messages with values that are on the way at once, where a key is assigned, saved or loaded."""
+KEPT_ERRORS = 16
+"""Failed pushes that are remembered at most."""
+
+
+class Budget:
+    """Bounds the bytes that `push` has copied and the servers have not acknowledged. What is left is "room"."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._used = 0
+        self._free = threading.Condition()
+
+    def full(self) -> bool:
+        """Return whether one more byte would have to wait."""
+        return self._used >= self._limit
+
+    def try_take(self, size: int) -> bool:
+        """Take room if there is enough; something larger than the limit may go alone."""
+        with self._free:
+            fits = not self._used or self._used + size <= self._limit
+            self._used += size if fits else 0
+            return fits
+
+    def add(self, size: int) -> None:
+        """Take room, whether there is any or not."""
+        with self._free:
+            self._used += size
+
+    def wait_for_room(self, deadline: float, size: int, otherwise: str) -> None:
+        """Wait until there is room for `size` bytes, or nothing is used. `otherwise` ends the error's text.
+
+        Raises:
+            OperationTimeoutError: `deadline` (monotonic seconds) passed: servers do not take what was pushed.
+        """
+        with self._free:
+            while self._used and self._used + size > self._limit:
+                left = deadline - time.monotonic()
+                if left <= 0 or not self._free.wait(left):
+                    raise OperationTimeoutError(
+                        f"push waited in vain for room: {self._used} bytes are not acknowledged by the servers, "
+                        f"the limit is {self._limit} (KVSTORE_QUEUE_BYTES); {otherwise}"
+                    )
+
+    def give(self, size: int) -> None:
+        """Give the room of `size` bytes back."""
+        with self._free:
+            self._used = max(self._used - size, 0)
+            self._free.notify_all()
+
+
+class CallLock:
+    """Lets a store make one call at a time, except that values can be pulled while a push waits for room."""
+
+    def __init__(self) -> None:
+        self._pushes = threading.RLock()
+        """Held by every call that has to be alone, from its beginning to its end; taken before `_calls`."""
+        self._calls = threading.RLock()
+
+    @contextlib.contextmanager
+    def take(self, alone: bool) -> Iterator[bool]:
+        """Hold the lock for one call. With `alone`, also wait for the end of a push that is waiting for room.
+
+        Without `alone` the call may overtake such a push. Yields True if it is certain that none is under way.
+        """
+        free = self._pushes.acquire(blocking=alone)
+        try:
+            with self._calls:
+                yield free
+        finally:
+            if free:
+                self._pushes.release()
+
+    @contextlib.contextmanager
+    def let_pass(self) -> Iterator[None]:
+        """Let other calls begin while the one that holds the lock waits for room."""
+        self._calls.release()
+        try:
+            yield
+        finally:
+            self._calls.acquire()
+
+
+def lending(start: Callable[[], Handle]) -> Handle:
+    """Start an asynchronous call that may write to the caller's arrays. Ctrl-C is deferred until `start` returns.
+
+    After a Ctrl-C the caller never gets the handle, so the call is abandoned and stops writing to those arrays.
+    """
+    handle = None
+    try:
+        with held():
+            handle = start()
+    except BaseException:
+        if handle is not None:
+            handle.give_up()
+        raise
+    return handle
+
+
+class Calls:
+    """Starts operations and waits for them; any thread may call it.
+
+    Operations of `push` go on in the background, and their errors surface in `raise_deferred`. `finish` and callbacks
+    run in the worker's thread, everything else in the caller's.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        thread: WorkerThread,
+        waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+    ) -> None:
+        """A call enters the context `waiting` while it waits for room."""
+        self._config = config
+        self._thread = thread
+        self._waiting = waiting
+        self._budget = Budget(config.queue_bytes)
+        self._guard = threading.Lock()
+        self._background: dict[Handle, bool] = {}
+        """Pushes in the background. True marks a deferred one: nobody holds its handle, so a later call raises."""
+        self._at_exit = AtExit(self._close_at_exit)
+
+    def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
+        """Make an `Operation` of so many parts and with these callbacks, and the usual timeout.
+
+        With `longer`, it has that many seconds more, for work on a server. Progress elsewhere does not extend those.
+        """
+        now = time.monotonic()
+        deadline = now + self._config.timeout + longer
+        operation = Operation(
+            what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks
+        )
+        text = f"{what} was interrupted; what it pushed is delivered"
+        operation.handle.interrupted = lambda: self._give_up(operation, KVStoreError(text))
+        return operation
+
+    def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
+        """Begin an operation and submit all its parts."""
+        operation = self.begin(what, len(parts), longer, **callbacks)
+        self._thread.submit(operation, parts)
+        return operation.handle
+
+    def check_room(self) -> None:
+        """Wait until a push may begin: before anything is encoded, so that giving up changes nothing.
+
+        Ctrl-C ends the wait, not the push, since the other ranks count its round.
+
+        Raises:
+            OperationTimeoutError: servers do not take what was pushed before.
+        """
+        if self._budget.full():
+            late = self._wait_for(1, time.monotonic() + self._config.timeout, "nothing of this push was sent")
+            if late is not None:
+                raise late
+
+    def feed(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> None:
+        """Submit batches as they are made; waits while too many pushed bytes are not acknowledged yet.
+
+        Once a call has begun, its rounds are counted and all of it has to be delivered: after a timeout or Ctrl-C,
+        the rest is submitted regardless of the budget, and the error is raised at the end. Whatever this raises,
+        nothing writes to the caller's arrays afterwards.
+        """
+        try:
+            late = self._feed(operation, batches)
+        except BaseException as error:
+            self._give_up(operation, KVStoreError(f"{operation.what} was interrupted: {type(error).__name__}"))
+            raise
+        if late is not None:
+            self._give_up(operation, late)
+            raise late
+
+    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> KVStoreError | None:
+        late: KVStoreError | None = None
+        for batch in batches:
+            ready: list[Part] = []
+            for part in batch:
+                if (size := pushed_bytes(part)) and not self._budget.try_take(size):
+                    self._thread.submit(operation, ready)  # before waiting: only submitted parts can free room
+                    ready = []
+                    late = late or self._wait_for(size, operation.deadline, "this push will still arrive, and counts")
+                    self._budget.add(size)
+                ready.append(part)
+            self._thread.submit(operation, ready)
+        return late
+
+    def _give_up(self, operation: Operation, error: KVStoreError) -> None:
+        """End an operation that its caller does not wait for any more; return once its memory may change again."""
+        self._thread.give_up(operation, error)
+        operation.handle.join(GRACE)
+
+    def _wait_for(self, size: int, deadline: float, otherwise: str) -> KVStoreError | None:
+        try:
+            with self._waiting(), interruptible():
+                self._wait_while_moving(size, deadline, otherwise)
+        except KVStoreError as error:
+            return error
+        except BaseException as error:
+            postpone(error)
+        return None
+
+    def _wait_while_moving(self, size: int, deadline: float, otherwise: str) -> None:
+        while True:
+            try:
+                return self._budget.wait_for_room(deadline, size, otherwise)
+            except OperationTimeoutError:
+                deadline = self._extended_until()
+                if deadline <= time.monotonic():
+                    raise
+
+    def _extended_until(self) -> float:
+        """Return when the timeout ends that began with the latest progress in the job."""
+        return self._thread.extended_at + self._config.timeout
+
+    @contextlib.contextmanager
+    def showing(self, what: str, size: int) -> Iterator[None]:
+        """Show the progress of the block's pulls and requests, whose sizes add up to `size`, if they take long."""
+        machine = self._thread.machine
+        before = machine.session.covered if machine.session else 0
+        machine.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
+        try:
+            yield
+        finally:
+            machine.announced = None
+
+    def run(self, what: str, requests: Sequence[Request], longer: float = 0.0) -> list[Answer]:
+        """Send requests and return their answers. Waits `longer` seconds more than usual if need be.
+
+        Raises what the operation ended with.
+        """
+        self.wait(self.start(what, requests, longer=longer), longer)
+        return [request.answer for request in requests if request.answer is not None]
+
+    def run_in_waves(self, what: str, requests: Iterable[Request]) -> list[Answer]:
+        """Run requests that are made one after another, `WAVE` at once, so that not all of them take up memory."""
+        source, answers = iter(requests), list[Answer]()
+        while wave := list(itertools.islice(source, WAVE)):
+            answers += self.run(what, wave)
+        return answers
+
+    def wait(self, handle: Handle, longer: float = 0.0) -> Any:
+        """Wait for an operation. The worker's thread ends it at its deadline; the limit here is for a stuck thread."""
+        limit = self._config.timeout + longer + GRACE
+        while True:
+            try:
+                return handle.wait(limit)
+            except OperationTimeoutError:
+                limit = self._extended_until() + GRACE - time.monotonic()
+                if not handle.done() and limit <= 0:
+                    raise
+            if handle.done():
+                return handle.wait()
+
+    def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
+        """Remember a push that is under way. Nobody waits for a `deferred` one, so a later call raises its error."""
+        with self._guard:
+            for other, surfaces_later in list(self._background.items()):
+                if other.done() and (other.succeeded() or not surfaces_later):
+                    del self._background[other]
+            for other in [other for other in self._background if other.done()][:-KEPT_ERRORS]:
+                del self._background[other]
+            self._background[handle] = deferred
+
+    def raise_deferred(self) -> None:
+        """Raise the error of the first deferred push that failed, once. As a rule the others have the same cause."""
+        with self._guard:
+            done = [handle for handle in self._background if handle.done()]
+            failed = [handle for handle in done if self._background[handle] and not handle.succeeded()]
+            for handle in done:
+                del self._background[handle]
+        for handle in failed:
+            handle.wait(0)
+
+    def flush(self) -> None:
+        """Wait until every push is done. Raises the first deferred error, or OperationTimeoutError."""
+        with self._guard:
+            waiting = list(self._background)
+        for handle in waiting:
+            while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self._extended_until():
+                pass
+        for handle in waiting:
+            if not handle.done():
+                self.wait(handle)
+        self.raise_deferred()
+
+    def close(self, leave: bool = True) -> None:
+        """Leave the job in good order, or tell the others that this worker has failed."""
+        self._thread.close(leave)
+        self._at_exit.cancel()
+
+    def _close_at_exit(self, failed: bool) -> None:
+        """Leave if all went well, else tell the others at once. Nobody can catch an error any more: it is logged."""
+        try:
+            if not failed:
+                self.flush()
+        except KVStoreError as error:
+            log.error("the program ended before it heard of this; close the store to have it raised: %s", error)
+        self._thread.close(leave=not failed)

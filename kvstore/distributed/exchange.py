@@ -1,0 +1,338 @@
+"""What a call of `push` or `pull` sends: one round of each of its keys, chunk after chunk, encoded while others travel.
+
+Every round that a worker counts is pushed or void, also when the worker refuses a gradient, or fails while it encodes
+one. A push that has begun is completed, and Ctrl-C is raised after that (`machines/interrupts`). Where a push cannot be
+completed, the servers get the reason in place of the chunks that are missing.
+
+Each pull says in `told` up to which round its worker needs no news of void rounds; `heard` is explained below. Say that
+two workers push key 'w', and rank 0 has NaN in round 7:
+
+    rank 0                                            rank 1
+    push 7: raises NonFiniteError, `heard` = 7        push 7: returns, it does not wait for the sum
+    push 8                                            push 8
+    pull: asks for round 8, `told` = 7                pull: asks for round 8, `told` = 6, the round of its last pull
+    gets the value of round 8                         raises the error of round 7, `heard` = 8
+                                                      pull: `told` = 8, gets the value of round 8
+
+Servers keep the reasons of void rounds, and answer a pull with that of the first one after `told` (`Updates.why_void`),
+so each rank is told of it once. `DistKey.pull_entry` reckons `told` as max(heard, min(asked, round - 1)):
+
+- `asked` is the round that the latest pull was for. Its answer told of every void round up to then. A pull of the same
+  round again may follow one that failed for another reason, such as a deadline, so it asks for that round's error too.
+- `heard` is the round that this worker's latest pull with such an error was for, or that this worker made void itself.
+  One error stands for all void rounds up to there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from kvstore.compression.codec import Params
+from kvstore.compression.encoder import EncodedChunk, Prepared
+from kvstore.compression.kernels.choose import encodes_on_device
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.key import Destination, DistKey, Receiver, listed
+from kvstore.distributed.operation import Operation, Part, Pull, Push
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, to_wire
+from kvstore.machines.handle import Handle
+from kvstore.machines.trace import ENCODE, Trace
+from kvstore.network.messages import PushEntry
+from kvstore.store import Keys
+from kvstore.terms import Failure, Key
+from kvstore.values.arrays import steps_on
+from kvstore.values.dtypes import is_float
+from kvstore.values.keys import mirrored
+
+BATCH_BYTES = 4 << 20
+"""Raw size of what the sending thread gets at once: large enough to fuse small keys, small enough to overlap."""
+LONGEST_REASON = 500
+"""Characters of the reason for a void round that travel with each chunk."""
+
+
+# --- the parts of a call ----------------------------------------------------------------------------------------------
+
+
+def prepare_pushes(
+    keys: Sequence[DistKey], values: Sequence[Sequence[Any]], params: Sequence[Params], on_device: bool
+) -> list[Prepared]:
+    """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
+
+    `values`: the arrays of each key. `on_device`: as for `DistKey.reduce`. Errors: as `KeyEncoder.prepare`.
+    """
+    pushes = list(zip(keys, values, params, strict=True))
+    tensors = [
+        (key.encoder, arrays[0], setting, key.round + 1)
+        for key, arrays, setting in pushes
+        if len(arrays) == 1 and encodes_on_device(arrays[0])
+    ]
+    done = {}
+    if tensors:
+        from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+
+        done = prepare_on_device([Gradient(*arguments) for arguments in tensors])
+    return [done.get(key.key) or key.prepare(key.reduce(arrays, on_device), setting) for key, arrays, setting in pushes]
+
+
+def push_parts(
+    pushes: Sequence[tuple[DistKey, Prepared]],
+    destinations: Sequence[Destination] | None,
+    priority: int,
+    trace: Trace | None = None,
+) -> Iterator[list[Part]]:
+    """Encode gradients, and ask for the new values where `destinations` are given; yields batches of parts.
+
+    Counts a round for each key first. Where a codec fails, what it encoded before still leaves: residuals and the state
+    of codecs take it for sent.
+    """
+    for key, prepared in pushes:
+        key.round = prepared.round
+    batch: list[Part] = []
+    batch_bytes = 0
+    try:
+        for position, (key, prepared) in enumerate(pushes):
+            key.counters.pushes += 1
+            if prepared.done is not None:
+                key.counters.encode_seconds += prepared.done.seconds
+            started = time.perf_counter()
+            for chunk in steps_on(prepared.flat, key.encoder.encode(prepared)):
+                key.counters.encode_seconds += time.perf_counter() - started
+                if trace is not None:
+                    trace.add(ENCODE, key.key, key.round, started)
+                batch.append(_push(key, chunk, priority))
+                if destinations:
+                    pushed = key.chunks if chunk.whole else (chunk.index,)
+                    batch += [_pull(destinations[position], index, priority) for index in pushed]
+                batch_bytes += chunk.raw_nbytes
+                if batch_bytes >= BATCH_BYTES:
+                    yield batch
+                    batch, batch_bytes = [], 0
+                started = time.perf_counter()
+            if destinations:
+                key.asked = key.round
+    except GeneratorExit:  # whoever takes the batches has failed
+        raise
+    except BaseException:
+        yield batch
+        raise
+    yield batch
+
+
+def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]:
+    """Ask for the values of keys at the version that contains all pushes of this worker."""
+    parts = [_pull(destination, chunk, priority) for destination in destinations for chunk in destination.key.chunks]
+    for destination in destinations:
+        destination.key.asked = destination.key.round
+    return parts
+
+
+def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError) -> list[Push]:
+    """Return parts that tell the servers why the last counted round of `keys` is not pushed.
+
+    Servers ignore them for chunks that were pushed before.
+    """
+    name, text, facts = to_wire(error)
+    failure = Failure(name, text[:LONGEST_REASON], facts)
+    return [
+        Push(key.server(chunk), PushEntry(key.key, chunk, key.round, "none", failure=failure), b"", priority)
+        for key in keys
+        for chunk in key.chunks
+    ]
+
+
+def _push(key: DistKey, chunk: EncodedChunk, priority: int) -> Push:
+    key.counters.raw_bytes += chunk.raw_nbytes
+    key.counters.sent_bytes += chunk.nbytes
+    key.sent_as[chunk.codec] += chunk.nbytes
+    entry = PushEntry(
+        key=key.key, chunk=chunk.index, round=key.round, codec=chunk.codec, meta=dict(chunk.payload.meta),
+        whole=chunk.whole,
+    )  # fmt: skip
+    return Push(
+        server=key.server(chunk.index),
+        entry=entry,
+        frame=memoryview(chunk.payload.data),
+        priority=priority,
+        stands_for=len(key.chunks) if chunk.whole else 1,
+    )
+
+
+def _pull(destination: Destination, chunk: int, priority: int) -> Pull:
+    key = destination.key
+    return Pull(
+        server=key.server(chunk),
+        entry=key.pull_entry(chunk),
+        target=destination.chunk(chunk),
+        priority=priority,
+        receiver=key.receiver,
+        counters=key.counters,
+    )
+
+
+def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Any:
+    """Fill the outs of a finished pull, and return the call's result in the form of its `names`."""
+    results = [destination.finish() for destination in destinations]
+    return mirrored(names, results) if out is None else out
+
+
+# --- codecs that encode a whole key need all of its chunks on one server ----------------------------------------------
+
+
+def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
+    """Raise ConfigError if a setting would encode whole a key that lies on several servers already."""
+    for key in keys:
+        if len(key.servers) > 1 and is_float(key.dtype) and policy.whole(key.key, key.dtype):
+            raise _spread(key, policy.params_for(key.key, key.elements, key.dtype).type)
+
+
+def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
+    """Raise ConfigError for a push of a whole key that lies on several servers, or that no message can carry.
+
+    Args:
+        pushes: keys and what they are to be encoded as.
+        limit: bytes of the largest payload that a message takes.
+    """
+    for key, prepared in pushes:
+        codec = prepared.codec
+        if codec is None or prepared.parts == len(key.chunks):
+            continue
+        if len(key.servers) > 1:
+            raise _spread(key, codec.params.type)
+        size = prepared.whole_bytes
+        # A frame may have 8 bytes for each element of a chunk, and the setting has to be a multiple of 64.
+        if size > limit:
+            raise ConfigError(
+                f"key {key.key!r}: encoded whole as {codec.params.type!r} it may take {size} bytes, a message takes "
+                f"{limit}: set KVSTORE_CHUNK_ELEMENTS to at least {-(-size // 512) * 64} for every process, or give "
+                f"the key another codec by per_key", key=key.key,
+            )  # fmt: skip
+
+
+def _spread(key: DistKey, codec: str) -> ConfigError:
+    return ConfigError(
+        f"compression {codec!r} encodes whole keys, but key {key.key!r} is already spread over {len(key.servers)} "
+        f"servers in chunks: call set_gradient_compression before init, or give the key another codec by per_key",
+        key=key.key,
+    )
+
+
+# --- pulls, and pushes that are completed or made void ----------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _BegunPush:
+    """The rounds of a push that is being made, and the `error` that keeps it from coming, if that is known."""
+
+    rounds: dict[DistKey, int]
+    priority: int
+    error: KVStoreError | None = None
+
+
+class Rounds:
+    """Starts pushes and pulls. Only one thread pushes at a time.
+
+    An exception may come anywhere in a push, and another one while the first is handled. So a push first notes its
+    rounds in `_begun`, in one assignment. `make_up` voids what is missing of them, and calling it again does no harm.
+    """
+
+    def __init__(self, calls: Calls, trace: Trace | None) -> None:
+        self._calls = calls
+        self._trace = trace
+        self._begun: _BegunPush | None = None
+
+    def pull(
+        self,
+        destinations: Sequence[Destination],
+        priority: int,
+        finish: Callable[[], Any],
+        receivers: Mapping[Key, Receiver] | None = None,
+    ) -> Handle:
+        """Start a pull. `receivers` take the place of the keys' own."""
+        parts = pull_parts(destinations, priority)
+        if receivers is not None:
+            for part in parts:
+                part.receiver = receivers[part.entry.key]
+        rounds = {destination.key: destination.key.round for destination in destinations}
+        operation = self._begin("pull", rounds, len(parts), finish)
+        self._calls.feed(operation, [parts])
+        return operation.handle
+
+    def push(
+        self,
+        pushes: Sequence[tuple[DistKey, Prepared]],
+        destinations: Sequence[Destination],
+        priority: int,
+        finish: Callable[[], Any],
+    ) -> Handle:
+        """Submit the next round of keys as it is encoded; if that fails, the round is void where chunks are missing."""
+        rounds = {key: prepared.round for key, prepared in pushes}
+        parts = sum(prepared.parts for _, prepared in pushes) + sum(len(pulled.key.chunks) for pulled in destinations)
+        operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
+        batches = push_parts(pushes, destinations, priority, self._trace)
+        self._begun = _BegunPush(rounds, priority)
+        try:
+            self._calls.feed(operation, self._until_all_are_taken(batches))
+        except BaseException:
+            self.make_up()
+            raise
+        return operation.handle
+
+    def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
+        def note_void_round(error: KVStoreError) -> None:
+            if error.round is not None:
+                for key, number in rounds.items():
+                    key.heard = max(key.heard, number)
+                    key.void = True
+
+        def count_wait(seconds: float) -> None:  # only those in which the caller waits, not all that the call takes
+            for key in rounds:
+                key.counters.wait_seconds += seconds / len(rounds)
+
+        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=note_void_round)
+        operation.handle.on_waited = count_wait
+        return operation
+
+    def _until_all_are_taken(self, batches: Iterable[Sequence[Part]]) -> Iterator[Sequence[Part]]:
+        yield from batches
+        self._begun = None  # `Calls.feed` asks for more, so it has handed over the last batch
+
+    def refuse(self, keys: Sequence[DistKey], priority: int, error: NonFiniteError) -> NonFiniteError:
+        """Make the next round of `keys` void, and return the error for all ranks to raise."""
+        number = keys[0].round + 1
+        text = f"{error}. Round {number} of {listed(keys)} is void on all ranks: go on with the next step"
+        told = NonFiniteError(text, **{**error.facts, "round": number})
+        handle = self.leave_out(keys, priority, told)
+        if handle is not None:
+            with contextlib.suppress(KVStoreError):  # this process may end now, and the others are to know why
+                self._calls.wait(handle)
+        return told
+
+    def leave_out(self, keys: Sequence[DistKey], priority: int, error: KVStoreError) -> Handle | None:
+        """Make the next round of `keys` void for this reason, without waiting for the servers to have it."""
+        self._begun = _BegunPush({key: key.round + 1 for key in keys}, priority, error)
+        return self.make_up()
+
+    def make_up(self) -> Handle | None:
+        """If a push was given up, tell the servers that the rest of it does not come."""
+        begun = self._begun
+        if begun is None or not begun.rounds:
+            return None
+        for key, number in begun.rounds.items():
+            key.round = key.heard = number
+        keys = list(begun.rounds)
+        parts = refusals(keys, begun.priority, begun.error or _failed(keys))
+        handle = self._calls.start("the rest of a push that failed", parts)
+        self._begun = None
+        return handle
+
+
+def _failed(keys: Sequence[DistKey]) -> KVStoreError:
+    text = (
+        f"rank {keys[0].rank} failed while it pushed {listed(keys)}: round {keys[0].round} is void on all ranks where "
+        f"its push is missing: go on with the next step"
+    )
+    return KVStoreError(text, key=keys[0].key, rank=keys[0].rank)

@@ -1,0 +1,319 @@
+"""A worker's view of one key: what it looks like, where its chunks are, how far this worker is, what it has counted."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from msgspec import structs
+
+from kvstore.compression.codec import Context, Params, Payload
+from kvstore.compression.copies import add_difference
+from kvstore.compression.encoder import KeyEncoder, Prepared
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.compression.registry import codec_named
+from kvstore.errors import ProtocolError, UnknownNameError
+from kvstore.network.messages import ChunkEntry, KeyEntry, ValueEntry
+from kvstore.network.wire import frame_bytes
+from kvstore.terms import Frame, Key, OnStale
+from kvstore.values.arrays import Template, current, describe, flattened, like, memory_of, sum_in_order, write_into
+from kvstore.values.chunks import chunk_count, chunk_range
+from kvstore.values.counters import Counters, stats_of
+from kvstore.values.dtypes import DType, NDArray
+
+
+class Receiver:
+    """Asks for the chunks of a key and reads the answers. This one takes raw values; `HeldCopy` takes any."""
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return what to send for a pull, at the moment when it leaves."""
+        return entry
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        """Return the bytes of the chunk that has arrived. Raises ProtocolError."""
+        if value.codec != "none":
+            raise _refused(value, f"it has {frame_bytes(frame)} bytes of {value.codec}, but was asked for raw")
+        return np.frombuffer(frame, np.uint8)
+
+
+@dataclass(eq=False)
+class DistKey:
+    """One key of one worker.
+
+    `elements` is its size. `round` counts the pushes of this worker, `epoch` the assignments (init, broadcast) that it
+    took part in. `first` is the server that holds the first chunk; with `on_one_server` it holds the others too.
+
+    `asked` is the latest round that a pull was for, and `heard` the one up to which this worker knows of void rounds
+    (`exchange` has an example). `void` says that the encoder still holds a part of the gradient of such a round.
+    `entered` is False while servers do not wait for this worker's pushes yet (`startup/assign`); it then pulls
+    the values as they are. `sent_as` counts the pushed bytes by codec. `staleness` is as in `Config`, with -1 for no
+    bound. With `extrapolated`, servers scale a sum up to make up for missing workers.
+    """
+
+    key: Key
+    template: Template
+    chunk_elements: int
+    num_servers: int
+    rank: int
+    on_one_server: bool = False
+    staleness: int = -1
+    on_stale: OnStale = OnStale.BLOCK
+    round: int = 0
+    epoch: int = 0
+    asked: int = 0
+    heard: int = 0
+    void: bool = False
+    first: int = 0
+    entered: bool = True
+    sync: bool = True
+    average: bool = False
+    extrapolated: bool = False
+    counters: Counters = field(default_factory=Counters)
+    sent_as: Counter[str] = field(default_factory=Counter)
+    receiver: Receiver = field(default_factory=Receiver)
+
+    def __post_init__(self) -> None:
+        self.elements = math.prod(self.template.shape)
+        self.chunks = range(chunk_count(self.elements, self.chunk_elements))
+        self._parts = [slice(*chunk_range(chunk, self.elements, self.chunk_elements)) for chunk in self.chunks]
+        self.encoder = self.new_encoder()
+
+    def new_encoder(self) -> KeyEncoder:
+        """Return an encoder for this key that has seen nothing yet."""
+        return KeyEncoder(
+            self.key,
+            self.elements,
+            self.dtype,
+            rank=self.rank,
+            chunk_elements=self.chunk_elements,
+            shape=self.template.shape,
+        )
+
+    def follow(self, policy: CompressionPolicy | None) -> None:
+        """Keep a copy of the value if this setting lets it travel encoded."""
+        if policy is None or policy.pull_codec_for(self.key, self.elements, self.dtype) is None:
+            self.receiver = Receiver()
+        elif not isinstance(self.receiver, HeldCopy):
+            self.receiver = HeldCopy(self.key, self.elements, self.dtype, self.chunk_elements)
+
+    @property
+    def rounds_in_all(self) -> int:
+        """The rounds that it has had in this training: those before this job, or that a `load` brought, count too."""
+        return self.round + self.encoder.earlier
+
+    @property
+    def dtype(self) -> DType:
+        return self.template.dtype
+
+    def part(self, chunk: int) -> slice:
+        """Return where the chunk's elements are in the flat key."""
+        return self._parts[chunk]
+
+    def chunk_bytes(self, chunk: int) -> int:
+        part = self._parts[chunk]
+        return (part.stop - part.start) * self.dtype.itemsize
+
+    @property
+    def nbytes(self) -> int:
+        return self.elements * self.dtype.itemsize
+
+    @property
+    def held_together(self) -> list[int]:
+        """The sizes in bytes of the pieces that are placed on servers: the entire key, or each chunk."""
+        if self.on_one_server:
+            return [self.nbytes]
+        return [self.chunk_bytes(chunk) for chunk in self.chunks]
+
+    def server(self, chunk: int) -> int:
+        """Return the server that holds a chunk."""
+        return (self.first + (0 if self.on_one_server else chunk)) % self.num_servers
+
+    @property
+    def servers(self) -> set[int]:
+        """All servers that hold a part of it."""
+        return {self.server(chunk) for chunk in self.chunks[: self.num_servers]}
+
+    def entry(self) -> KeyEntry:
+        """Return what servers are told of this key when it is assigned or declared."""
+        return KeyEntry(
+            key=self.key, shape=self.template.shape, dtype=self.dtype.name, epoch=self.epoch, sync=self.sync,
+            average=self.average, round=self.round, staleness=self.staleness, on_stale=self.on_stale,
+            on_one_server=self.on_one_server, first=self.first, extrapolated=self.extrapolated,
+        )  # fmt: skip
+
+    def pull_entry(self, chunk: int) -> ChunkEntry:
+        """Return what a pull of this chunk asks for: the value after all pushes of this worker."""
+        # Void rounds up to `told` need no reporting. Having asked for the current round is not enough, since that pull
+        # may have failed for another reason.
+        told = max(self.heard, min(self.asked, self.round - 1))
+        return ChunkEntry(self.key, chunk, self.round if self.entered else 0, self.epoch, max(told, 0))
+
+    def reduce(self, arrays: Sequence[Any], on_device: bool) -> Any:
+        """Return the flat sum of the arrays of several devices, in their order and the key's dtype.
+
+        One array is taken as it is, without a copy. With `on_device`, CuPy arrays stay on their device.
+        """
+        flats = [flattened(array, self.key, self.dtype, on_device) for array in arrays]
+        if len(flats) == 1:
+            return flats[0]
+        with current(flats[0]), np.errstate(over="ignore"):  # half precision overflows here as it would on one device
+            return sum_in_order(flats, self.dtype).astype(self.dtype, copy=False)
+
+    def prepare(self, flat: Any, params: Params) -> Prepared:
+        """Check the gradient of the next round, on its device; see `KeyEncoder.prepare`."""
+        with current(flat):
+            return self.encoder.prepare(flat, params, self.round + 1)
+
+
+class Destination:
+    """Where the pulled chunks of one key go: straight into `out` where its memory allows, else into a new array."""
+
+    def __init__(self, key: DistKey, outs: Sequence[Any]) -> None:
+        self.key = key
+        self.outs = outs
+        self._direct = _memory_of(outs[0], key) if len(outs) == 1 else None
+        self.flat = self._direct if self._direct is not None else np.empty(key.elements, key.dtype)
+        self._bytes = self.flat.view(np.uint8)
+
+    @property
+    def on_device(self) -> bool:
+        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        if self._direct is not None:
+            return False
+        templates = [describe(out, self.key.key) for out in self.outs] or [self.key.template]
+        return any(template.on_device for template in templates)
+
+    def detach(self) -> None:
+        """Pull into a new array first, and copy from it at the end."""
+        if self._direct is not None:
+            self._direct = None
+            self.flat = np.empty(self.key.elements, self.key.dtype)
+            self._bytes = self.flat.view(np.uint8)
+
+    def chunk(self, chunk: int) -> NDArray:
+        """Return a view of the bytes of one chunk."""
+        part, size = self.key.part(chunk), self.key.dtype.itemsize
+        return self._bytes[part.start * size : part.stop * size]
+
+    def finish(self) -> Any:
+        """Fill and return the outs once all chunks are in. Without outs, return a new array like that of `init`."""
+        key = self.key
+        key.counters.pulls += 1
+        if self._direct is None:
+            for out in self.outs:
+                write_into(out, self.flat, key.key)
+        if self.outs:
+            return self.outs[0] if len(self.outs) == 1 else self.outs
+        if key.template.kind == "numpy":
+            return self.flat.reshape(key.template.shape)
+        return like(key.template, self.flat)
+
+
+def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:
+    """Pull into new arrays first if the pushed array or the `out` of one key overlaps that of another in memory.
+
+    Values are encoded while others are pulled already. The same memory for the value and the out of one key is no
+    trouble: a chunk is pulled after it was pushed.
+    """
+    arrays = [*enumerate(values), *((number, pulled.flat) for number, pulled in enumerate(destinations))]
+    spans = sorted(
+        {(*_span(array), number) for number, array in arrays if isinstance(array, np.ndarray) and array.size}
+    )
+    if any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans)):
+        for destination in destinations:
+            destination.detach()
+
+
+def _span(flat: NDArray) -> tuple[int, int]:
+    """Return the first address of an array, and the one after its last."""
+    start = int(flat.__array_interface__["data"][0])
+    return start, start + int(flat.nbytes)
+
+
+def _memory_of(out: Any, key: DistKey) -> NDArray | None:
+    """Return a flat view of a host array's memory, or None if there is no such view."""
+    memory = memory_of(out, key.key)
+    if memory is None:
+        return None
+    usable = memory.flags.c_contiguous and memory.flags.aligned and memory.dtype.isnative
+    return memory.reshape(-1) if usable else None
+
+
+def listed(keys: Sequence[DistKey]) -> str:
+    """Name keys in a message: "key 'w'", "5 keys ('a', 'b', 'c', ...)"."""
+    names = ", ".join(repr(key.key) for key in keys[:3])
+    return f"key {names}" if len(keys) == 1 else f"{len(keys)} keys ({names}{', ...' if len(keys) > 3 else ''})"
+
+
+class HeldCopy(Receiver):
+    """What a worker holds of a key whose values travel encoded: flat, in the key's dtype, with each chunk's version.
+
+    Users change the arrays that they pull into, and an encoded value is a difference to the one before. So the worker
+    keeps a copy, which is what all workers hold, and every pull ends with copying from it. The copy belongs to the
+    worker's thread.
+    """
+
+    def __init__(self, key: Key, elements: int, dtype: DType, chunk_elements: int) -> None:
+        self._key = key
+        self._chunk_elements = chunk_elements
+        self._values = np.zeros(elements, dtype)
+        self._versions: dict[int, int] = {}
+
+    def version(self, chunk: int) -> int:
+        """Return the version of a chunk that is here, 0 for none."""
+        return self._versions.get(chunk, 0)
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        return structs.replace(entry, held=self.version(entry.chunk))
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        """Bring a chunk to the version that has arrived; return its bytes.
+
+        Raises:
+            ProtocolError, PayloadError: the payload does not fit; the copy is unchanged.
+        """
+        chunk, held = value.asked.chunk, self.version(value.asked.chunk)
+        start, stop = chunk_range(chunk, self._values.size, self._chunk_elements)
+        copy = self._values[start:stop]
+        if value.version == held:
+            return copy.view(np.uint8)
+        if value.codec == "none":
+            if frame_bytes(frame) != copy.nbytes:
+                raise _refused(value, f"it has {frame_bytes(frame)} bytes, raw are {copy.nbytes}")
+            copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
+        elif value.base not in (0, held):  # the version that the payload is added to; 0 for a whole value
+            raise _refused(value, f"it is to be added to version {value.base}, here is {held}")
+        else:
+            try:
+                codec = codec_named(value.codec)
+            except UnknownNameError as error:
+                raise _refused(value, str(error)) from None
+            context = Context(self._key, copy.size, chunk, start, dtype=copy.dtype)
+            add_difference(copy, codec, Payload(frame, value.meta), context, from_zero=not value.base)
+        self._versions[chunk] = value.version
+        return copy.view(np.uint8)
+
+
+def _refused(value: ValueEntry, reason: str) -> ProtocolError:
+    text = f"the pulled value of key {value.asked.key!r}, chunk {value.asked.chunk}, is refused: {reason}"
+    return ProtocolError(text, key=value.asked.key)
+
+
+def collect(keys: Sequence[DistKey], num_servers: int) -> dict[str, Any]:
+    """Return what `KVStore.stats` does. The servers' shares follow from the placement of chunks."""
+    stats = stats_of((key.key, key.counters, [key.encoder.sent]) for key in keys)
+    servers = {server: {"raw_bytes": 0.0, "sent_bytes": 0.0} for server in range(num_servers)}
+    for key in keys:
+        for chunk in key.chunks:
+            part = key.part(chunk)
+            share = (part.stop - part.start) / max(key.elements, 1)
+            for name, count in servers[key.server(chunk)].items():
+                servers[key.server(chunk)][name] = count + getattr(key.counters, name) * share
+    rounded = {server: {name: round(count) for name, count in counts.items()} for server, counts in servers.items()}
+    return stats | {"servers": rounded}

@@ -1,0 +1,257 @@
+"""What one worker has queued for one other process, and what is on its way there.
+
+A part is the push or pull of a chunk. The credit is the number of bytes that may be in flight: sending a part uses some
+of it, and the answer gives that back. `distributed/session` describes the whole exchange.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+from kvstore.config import Config
+from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
+from kvstore.errors import KVStoreError
+from kvstore.machines.machine import Action, Reconnect, Send
+from kvstore.network import messages
+from kvstore.network.messages import ChunkEntry
+from kvstore.terms import MAX_ENTRIES, Key
+
+MAX_STRETCH = 1 << 20
+"""How many times the usual credit pulls may have at most, see `Lane.stretch`."""
+PULL_BATCH = 4
+"""One pull request may ask for this many times `message_bytes`: the request is small, and servers split the answer."""
+PAUSE = 0.2
+"""Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
+
+P = TypeVar("P", Push, Pull)
+
+
+@dataclass
+class _Window(Generic[P]):
+    """A priority queue of parts. `flights` has the messages under way by their numbers, and `bytes` their size."""
+
+    queue: list[tuple[int, int, P]] = field(default_factory=list)
+    flights: dict[int, dict[P, None]] = field(default_factory=dict)
+    bytes: int = 0
+    _order: int = 0
+
+    def put(self, part: P) -> None:
+        self._order += 1
+        heapq.heappush(self.queue, (-part.priority, self._order, part))
+
+    def batch(self, credit: int, message_bytes: int) -> list[P]:
+        """Take the next parts that fit one message and the credit; an oversized part goes alone."""
+        parts: list[P] = []
+        size = 0
+        while self.queue and len(parts) < MAX_ENTRIES:
+            part = self.queue[0][2]
+            if parts and size + part.size > message_bytes:
+                break
+            if self.bytes + size + part.size > credit and (parts or self.flights):
+                break
+            size += part.size
+            parts.append(heapq.heappop(self.queue)[2])
+        return parts
+
+    def launch(self, sequence: int, parts: list[P]) -> None:
+        self.flights[sequence] = dict.fromkeys(parts)
+        self.bytes += sum(part.size for part in parts)
+
+    def land(self, sequence: int, landed: Iterable[P]) -> None:
+        """Give back the credit of those parts of a message that were answered."""
+        flight = self.flights[sequence]
+        for part in landed:
+            del flight[part]
+            self.bytes -= part.size
+        if not flight:
+            del self.flights[sequence]
+
+    def parts(self) -> Iterator[P]:
+        yield from (part for _, _, part in self.queue)
+        for flight in self.flights.values():
+            yield from flight
+
+    def drop(self, unwanted: Callable[[P], bool]) -> list[P]:
+        """Remove and return some parts."""
+        dropped = [part for part in self.parts() if unwanted(part)]
+        self.queue = [item for item in self.queue if not unwanted(item[2])]
+        heapq.heapify(self.queue)
+        for sequence, flight in list(self.flights.items()):
+            self.land(sequence, [part for part in flight if unwanted(part)])
+        return dropped
+
+
+@dataclass(slots=True)
+class _ChunkOrder:
+    """The unanswered pulls of one chunk, and the pushes of later rounds that wait for them.
+
+    Each pull has the number of its message, or None while it is queued.
+    """
+
+    pulls: dict[Pull, int | None] = field(default_factory=dict)
+    blocked: deque[Push] = field(default_factory=deque)
+
+    def holds(self, push: Push) -> bool:
+        return any(pull.entry.round < push.entry.round for pull in self.pulls)
+
+
+class Lane:
+    """The traffic between this worker and one server or the scheduler. Pushes and pulls have separate credits.
+
+    A push is acknowledged on receipt, unless its worker is several rounds ahead of the others (`NEAR` in
+    `server/shard/shard.py`): then the credits hold that worker back, and no other.
+    """
+
+    def __init__(self, config: Config, address: str, rank: int, numbers: Iterator[int]) -> None:
+        """`numbers` gives each message of this worker its number."""
+        self.address = address
+        self.lost: KVStoreError | None = None
+        """Why nothing can be delivered here any more."""
+        self.complaint = ""
+        """Why the peer last refused a message that it could not read."""
+        self.disconnected = False
+        self.notified_at = -math.inf
+        """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
+        self.requests: dict[int, Request] = {}
+        self._config = config
+        self._rank = rank
+        self._numbers = numbers
+        self._pushes: _Window[Push] = _Window()
+        self._pulls: _Window[Pull] = _Window()
+        self._stretched = 1
+        self._order: defaultdict[tuple[Key, int], _ChunkOrder] = defaultdict(_ChunkOrder)
+        self._reconnected_at = -math.inf
+
+    def queue_push(self, push: Push, first: int = 0) -> None:
+        """Queue a push, unless an unanswered pull of one of its chunks, from `first` on, has to come before it."""
+        for chunk in range(max(first, push.entry.chunk), push.entry.chunk + push.stands_for):
+            order = self._order.get((push.entry.key, chunk))
+            if order is not None and (order.blocked or order.holds(push)):
+                order.blocked.append(push)
+                return
+        self._pushes.put(push)
+
+    def queue_pull(self, pull: Pull) -> None:
+        self._order[pull.entry.key, pull.entry.chunk].pulls[pull] = None
+        self._pulls.put(pull)
+
+    def send_request(self, request: Request, now: float) -> Send:
+        sequence = next(self._numbers)
+        self.requests[sequence] = request
+        return request.send(sequence, now)
+
+    def pump(self, now: float) -> list[Action]:
+        """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
+        credit, message_bytes = self._config.credit_bytes, self._config.message_bytes
+        actions: list[Action] = []
+        if self.disconnected and now - self._reconnected_at >= PAUSE:
+            self.disconnected, self._reconnected_at = False, now
+            actions += [Reconnect(self.address), *self.repeat(now)]
+        while pushes := self._pushes.batch(credit, message_bytes):
+            sequence = next(self._numbers)
+            self._pushes.launch(sequence, pushes)
+            actions.append(self._push_message(sequence, pushes))
+        while pulls := self._pulls.batch(credit * self._stretched, message_bytes * PULL_BATCH):
+            sequence = next(self._numbers)
+            self._pulls.launch(sequence, pulls)
+            for part in pulls:
+                self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
+            actions.append(self._pull_message(sequence, pulls, now))
+        return actions
+
+    def stretch(self) -> None:
+        """Double the credit of pulls, at every tick, while some wait for credit and none was answered.
+
+        A pull may wait on its server for pushes of other workers, which may wait for what this worker does after a
+        pull that has no credit yet: with a fixed limit they could wait for each other for ever.
+        """
+        self._stretched = min(self._stretched * 2, MAX_STRETCH) if self._pulls.queue and self._pulls.flights else 1
+
+    @property
+    def pushing(self) -> bool:
+        """Whether a push is on its way."""
+        return bool(self._pushes.flights)
+
+    def repeat(self, now: float) -> list[Action]:
+        """Send what is unanswered again: its connection is lost. Servers ignore pushes that they already have."""
+        return [
+            *(self._push_message(sequence, list(pushes)) for sequence, pushes in self._pushes.flights.items()),
+            *(self._pull_message(sequence, list(pulls), now) for sequence, pulls in self._pulls.flights.items()),
+            *(part.send(sequence, now) for sequence, part in self.requests.items() if not part.operation.done),
+        ]
+
+    def repeat_push(self, sequence: int) -> list[Action]:
+        """Send a push again that the server could not keep when it came."""
+        pushes = self._pushes.flights.get(sequence)
+        return [self._push_message(sequence, list(pushes))] if pushes else []
+
+    def acknowledge(self, sequence: int) -> list[Push]:
+        """Return the pushes of a message that has arrived; a repeated acknowledgement gives none."""
+        flight = self._pushes.flights.get(sequence)
+        parts = list(flight or ())
+        if flight:
+            self._pushes.land(sequence, parts)
+        return parts
+
+    def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
+        """Return the pulls that asked for exactly this version of a chunk, which has arrived."""
+        order = self._order.get((entry.key, entry.chunk))
+        answered = []
+        for pull, sequence in list(order.pulls.items()) if order else ():
+            if sequence is not None and pull.entry == entry:
+                self._pulls.land(sequence, [pull])
+                self._end_pull(pull)
+                self._stretched = 1
+                answered.append(pull)
+        return answered
+
+    def operations_of(self, sequence: int, entries: Sequence[ChunkEntry]) -> set[Operation]:
+        """Return the operations that wait for a message, or for those of its parts that `entries` name."""
+        if sequence in self.requests:
+            return {self.requests[sequence].operation}
+        flight: list[Push | Pull] = [*self._pushes.flights.get(sequence, ()), *self._pulls.flights.get(sequence, ())]
+        named = {(entry.key, entry.chunk, entry.round) for entry in entries}
+        return {
+            part.operation
+            for part in flight
+            if not named or (part.entry.key, part.entry.chunk, part.entry.round) in named
+        }
+
+    def operations(self) -> set[Operation]:
+        """Return the operations that have a part here."""
+        blocked = (push for order in self._order.values() for push in order.blocked)
+        groups = self._pushes.parts(), self._pulls.parts(), blocked, self.requests.values()
+        return {part.operation for parts in groups for part in parts}
+
+    def forget_ended(self) -> None:
+        """Drop the requests and pulls of ended operations. Pushes are dropped only if the peer is lost."""
+        self.requests = {sequence: part for sequence, part in self.requests.items() if not part.operation.done}
+        for pull in self._pulls.drop(lambda pull: pull.operation.done):
+            self._end_pull(pull)
+        for push in self._pushes.drop(lambda push: self.lost is not None):
+            push.operation.release(push)
+
+    def _end_pull(self, pull: Pull) -> None:
+        """Let the pushes go on that waited only for this pull."""
+        key, chunk = pull.entry.key, pull.entry.chunk
+        order = self._order[key, chunk]
+        del order.pulls[pull]
+        while order.blocked and not order.holds(order.blocked[0]):
+            self.queue_push(order.blocked.popleft(), first=chunk + 1)
+        if not order.pulls:
+            del self._order[key, chunk]
+
+    def _push_message(self, sequence: int, parts: Sequence[Push]) -> Send:
+        message = messages.Push(sequence=sequence, rank=self._rank, entries=[part.entry for part in parts])
+        return Send(self.address, message, [part.frame for part in parts])
+
+    def _pull_message(self, sequence: int, parts: Sequence[Pull], now: float) -> Send:
+        left = max(part.operation.deadline for part in parts) - now
+        entries = [part.ask() for part in parts]
+        timeout = receiver_timeout(left)
+        return Send(self.address, messages.Pull(sequence=sequence, rank=self._rank, entries=entries, timeout=timeout))

@@ -1,0 +1,195 @@
+"""What a caller waits for: an operation, and the parts that it is made of. `session` tells how they are used."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from kvstore.distributed.key import Receiver
+from kvstore.errors import KVStoreError, ProtocolError
+from kvstore.machines.handle import Handle
+from kvstore.machines.machine import Send, server_address
+from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
+from kvstore.network.wire import frame_bytes
+from kvstore.terms import Frame
+from kvstore.values.counters import Counters
+
+Answer: TypeAlias = tuple[Any, Sequence[Frame]]
+"""The message that a request was answered with, and its frames."""
+UNTIL_DEADLINE = math.inf
+"""The `timeout` of a request that may wait on the other side for as long as its operation lasts."""
+
+
+@dataclass(eq=False)
+class Operation:
+    """Something that a caller waits for. `what` names it in errors ("pull of 'w'"); times are monotonic seconds.
+
+    It belongs to the worker's thread from the first part that is handed over until it is done. So does the caller's
+    memory where pulled values go. The caller waits for its `handle`. `parts` counts the pushes, pulls and requests that
+    are not done yet.
+    """
+
+    what: str
+    deadline: float
+    parts: int
+    error: KVStoreError | None = None
+    done: bool = False
+    """Nothing is waited for any more, and nothing is written to the caller's memory."""
+    started: float = 0.0
+    finish: Callable[[], Any] = lambda: None
+    """Makes the result once all parts are done."""
+    failed: Callable[[KVStoreError], None] = lambda error: None
+    """Hears of the error that ends the operation, before the caller does."""
+    on_acknowledged: Callable[[int], None] = lambda size: None
+    """Hears the size in bytes of each pushed chunk that the server has, or that is given up."""
+    extends: bool = True
+    """Whether progress moves the deadline."""
+
+    def __post_init__(self) -> None:
+        self.timeout, self.all_parts = self.deadline - self.started, self.parts
+        self.handle = Handle(self.what)
+        if not self.parts:
+            self.part_done()
+
+    def extend(self, progressed_at: float) -> None:
+        """Let the timeout run from the time of some progress."""
+        if self.extends:
+            self.deadline = max(self.deadline, progressed_at + self.timeout)
+
+    def fail(self, error: KVStoreError) -> None:
+        """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""
+        if not self.done:
+            self.done, self.error = True, error.fresh()
+            self.failed(error)
+            self._release_call()
+            self.handle.fail(error)
+
+    def part_done(self) -> None:
+        self.parts -= 1
+        if self.parts <= 0 and not self.done:
+            self.done = True
+            try:
+                result = self.finish()
+            except Exception as error:  # of writing into the caller's arrays: it surfaces where the caller waits
+                self._release_call()
+                self.handle.fail(error)
+            else:
+                self._release_call()
+                self.handle.resolve(result)
+
+    def _release_call(self) -> None:
+        """Drop what refers to the caller's arrays, and the handle's reference to this operation, which is a cycle."""
+        self.finish = lambda: None
+        self.handle.interrupted = None
+
+    def release(self, *parts: Part) -> None:
+        """Give back the room that pushes took: the server has them, or they will never be sent."""
+        for part in parts:
+            if isinstance(part, Push):
+                self.on_acknowledged(part.size)
+
+    def refuse(self, parts: Iterable[Part], error: KVStoreError) -> None:
+        """End with an error because no thread is there to take these parts."""
+        self.fail(error)
+        self.release(*parts)
+
+
+@dataclass(eq=False, slots=True)
+class Push:
+    """An encoded chunk on its way to a server."""
+
+    server: int
+    entry: PushEntry
+    frame: Frame
+    priority: int = 0
+    stands_for: int = 1
+    """How many chunks it pushes at once, from the entry's on."""
+    operation: Operation = field(init=False)
+    """What waits for its acknowledgement; set when it is submitted."""
+
+    @property
+    def size(self) -> int:
+        return frame_bytes(self.frame)
+
+
+@dataclass(eq=False, slots=True)
+class Pull:
+    """A chunk that is fetched from a server into `target`, a flat uint8 view of where it goes.
+
+    `receiver` and `counters` are those of the key.
+    """
+
+    server: int
+    entry: ChunkEntry
+    target: npt.NDArray[np.uint8]
+    priority: int = 0
+    receiver: Receiver = field(default_factory=Receiver)
+    counters: Counters = field(default_factory=Counters)
+    operation: Operation = field(init=False)
+    """What waits for the value; set when it is submitted."""
+
+    @property
+    def size(self) -> int:
+        return self.target.size
+
+    def ask(self) -> ChunkEntry:
+        """Return the entry to send, which the answer will repeat."""
+        self.entry = self.receiver.ask(self.entry)
+        return self.entry
+
+    def take(self, value: ValueEntry, frame: Frame) -> None:
+        """Write the value to its target.
+
+        Raises:
+            ProtocolError, PayloadError: it does not fit; nothing was written.
+        """
+        self.counters.pulled_bytes += frame_bytes(frame)
+        data = self.receiver.take(value, frame)
+        if data.size != self.target.size:
+            text = f"chunk {value.asked.chunk} of key {value.asked.key!r} came with {data.size} bytes"
+            raise ProtocolError(f"{text}, expected are {self.target.size}", key=value.asked.key)
+        self.target[:] = data
+
+
+@dataclass(eq=False, slots=True)
+class Request:
+    """Any message but a push or pull. When it is sent, it gets a number, and its `timeout` is cut to the time left."""
+
+    to: str
+    message: Message
+    frames: Sequence[Frame] = ()
+    answer: Answer | None = None
+    size: int = 0
+    """The bytes of the keys' values that it deals with, however many are sent for them."""
+    operation: Operation = field(init=False)
+
+    def send(self, sequence: int, now: float) -> Send:
+        """Return what to send. It may be sent several times, with the same number."""
+        changes: dict[str, float] = {"sequence": sequence}
+        if (timeout := getattr(self.message, "timeout", None)) is not None:
+            changes["timeout"] = min(timeout, receiver_timeout(self.operation.deadline - now))
+        return Send(self.to, msgspec.structs.replace(self.message, **changes), self.frames)
+
+
+Part: TypeAlias = Push | Pull | Request
+
+
+def receiver_timeout(left: float) -> float:
+    """Return how long the receiver may wait. It has to give up first, since only its answer can name who is missing."""
+    return max(left, 0.0) * 0.9
+
+
+def pushed_bytes(part: Part) -> int:
+    """Return the size of an encoded chunk, and 0 for other parts."""
+    return part.size if isinstance(part, Push) else 0
+
+
+def part_address(part: Part) -> str:
+    """Return the address that this part is sent to."""
+    return part.to if isinstance(part, Request) else server_address(part.server)

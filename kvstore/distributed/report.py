@@ -1,0 +1,79 @@
+"""What a worker of a job with servers tells of itself with its signs of life, from counters that it has anyway."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from kvstore.compression.sent_share import share_of
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.worker import WorkerMachine
+from kvstore.network.report import KeyGroup, Report
+from kvstore.terms import Role
+from kvstore.values.keys import group_names
+from kvstore.values.progress import Logged
+
+DEAREST = 0.002
+"""The share of the time that reports may take: with very many keys there are fewer of them."""
+
+
+class Reporter:
+    """Makes the reports of one worker, in the worker's thread."""
+
+    def __init__(self, keys: Callable[[], Sequence[DistKey]], logged: Logged, machine: WorkerMachine) -> None:
+        self._keys = keys
+        self._logged = logged
+        self._machine = machine
+        self._joined = time.monotonic()
+        self._next = 0.0
+
+    def __call__(self) -> Report | None:
+        """Return the report of now, None if it is too early for another one."""
+        began = time.monotonic()
+        if began < self._next:
+            return None
+        report = self._made(began)
+        now = time.monotonic()
+        self._next = now + (now - began) / DEAREST
+        return report
+
+    def _made(self, now: float) -> Report:
+        keys, session, member = self._keys(), self._machine.session, self._machine.member
+        # One worker tells of groups of keys for all: the lowest rank that is there.
+        reports_groups = all((Role.WORKER, rank) in member.gone for rank in range(member.rank or 0))
+        counters = [key.counters for key in keys]
+        sent: Counter[str] = Counter()
+        for key in keys:
+            sent.update(key.sent_as)
+        return Report(
+            seconds=now - self._joined, round=max((key.rounds_in_all for key in keys), default=0),
+            wait_seconds=sum(counts.wait_seconds for counts in counters),
+            encode_seconds=sum(counts.encode_seconds for counts in counters),
+            push_seconds=session.push_seconds if session else 0.0,
+            raw_bytes=sum(counts.raw_bytes for counts in counters), sent=dict(sent),
+            raw_pulled_bytes=sum(key.counters.pulls * key.nbytes for key in keys),
+            pulled_bytes=sum(counts.pulled_bytes for counts in counters),
+            only_zeros=bool(keys) and all(key.encoder.sent.only_zeros for key in keys), logged=self._logged.take(),
+            groups=_groups(keys) if reports_groups else [],
+        )  # fmt: skip
+
+
+def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:
+    groups: dict[str, list[DistKey]] = {}
+    for key, name in zip(keys, group_names([key.key for key in keys]), strict=True):
+        groups.setdefault(name, []).append(key)
+    return [_summed(name, members) for name, members in groups.items()]
+
+
+def _summed(name: str, keys: Sequence[DistKey]) -> KeyGroup:
+    sent: Counter[str] = Counter()
+    for key in keys:
+        sent.update(key.sent_as)
+    elements = sum(key.elements for key in keys)
+    return KeyGroup(
+        name=name, codec=max(sent, key=sent.__getitem__, default="none"), elements=elements,
+        raw_bytes=sum(key.counters.raw_bytes for key in keys), sent_bytes=sum(sent.values()),
+        sent_share=share_of(key.encoder.sent for key in keys),
+        unsent=sum(key.encoder.sent.unsent * key.elements for key in keys) / max(elements, 1),
+    )  # fmt: skip

@@ -1,0 +1,138 @@
+"""What all ranks of a job have in common: optimizer, learning rate, compression, barriers. One rank's side of it."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Mapping, Sequence
+
+from kvstore.compression.policy import CompressionPolicy, policy_from_json, policy_to_json
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.operation import UNTIL_DEADLINE, Request
+from kvstore.errors import ConfigError
+from kvstore.machines.machine import SCHEDULER, server_address
+from kvstore.network.broadcast_messages import HeldEntry
+from kvstore.network.messages import (
+    Agree,
+    AskStatus,
+    Barrier,
+    Message,
+    SetCompression,
+    SetLearningRate,
+    SetOptimizer,
+    Status,
+)
+from kvstore.optimizer.spec import OptimizerSpec, find_optimizer, spec_from_json, spec_to_json
+
+log = logging.getLogger("kvstore")
+COMPARED_WHOLE = 10_000
+"""`agree` sends at most this many characters of a value; a longer one is compared by its digest."""
+COMPILING = 60.0
+"""Seconds beyond the usual that servers have to compile kernels: as a rule they need 3 to 13, once."""
+
+
+class JobSettings:
+    """The settings that all ranks share.
+
+    `compression` is the policy in force, None for raw. `needs_whole` says that the optimizer needs each key on one
+    server. Each rank numbers its calls on a topic; this number, the turn, matches up the calls of different ranks.
+    """
+
+    def __init__(self, calls: Calls, rank: int, num_servers: int) -> None:
+        self.compression: CompressionPolicy | None = None
+        self.needs_whole = False
+        self._calls = calls
+        self._rank = rank
+        self._num_servers = num_servers
+        self._has_optimizer = False
+        self._turns: dict[str, int] = {}
+
+    def set_optimizer(self, spec: OptimizerSpec) -> None:
+        """Install the optimizer, on rank 0; the calls of other ranks wait for that and compare theirs with it."""
+        self._offer(spec, self._next_turn("optimizer"))
+        self._has_optimizer = True
+        self.needs_whole = find_optimizer(spec.name).whole
+
+    def restore_optimizer(self, spec: OptimizerSpec) -> None:
+        """Install the optimizer of a checkpoint. Only the rank that reads the file calls this."""
+        self._offer(spec, 0)
+
+    def _offer(self, spec: OptimizerSpec, turn: int) -> None:
+        text = spec_to_json(spec)
+        message = SetOptimizer(sequence=0, rank=self._rank, turn=turn, spec=text, timeout=UNTIL_DEADLINE)
+        self._calls.run(f"set_optimizer({spec.name!r})", to_all_servers(self._num_servers, message))
+
+    def set_learning_rate(self, learning_rate: float | None, multipliers: Mapping[str, float] | None) -> None:
+        """Change the learning rate; every server has it when this returns."""
+        factors = None if multipliers is None else dict(multipliers)
+        message = SetLearningRate(sequence=0, rank=self._rank, learning_rate=learning_rate, multipliers=factors)
+        self._calls.run("set_learning_rate", to_all_servers(self._num_servers, message))
+
+    def set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
+        """Return once every rank has called this with the same policy, and the servers are ready for such pushes."""
+        text = policy_to_json(policy)
+        self.agree("compression", text)
+        message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
+        self._calls.run("set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILING)
+        self.compression = policy
+
+    def adopt_compression(self, wanted: CompressionPolicy | None) -> None:
+        """Take up the compression that the servers have, without the other ranks; warn if it is not the wanted one."""
+        in_force = self.status(server_address(0)).compression
+        if in_force != (None if wanted is None else policy_to_json(wanted)):
+            log.warning("rank %d takes up the job's compression, which is %s", self._rank, in_force or "none")
+        self.compression = policy_from_json(in_force) if in_force else None
+
+    def agree(self, topic: str, value: str, held: Sequence[HeldEntry] = (), beside: Sequence[int] = ()) -> object:
+        """Return once every rank has given the same value for its next turn of `topic`; else raise MismatchError.
+
+        `held`, `beside` and the answer that is returned are those of `Agree`.
+        """
+        turn = self._next_turn(topic)
+        if len(value) > COMPARED_WHOLE:
+            digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
+            value = f"{value[:COMPARED_WHOLE]}... ({len(value)} characters, digest {digest})"
+        message = Agree(
+            sequence=0, rank=self._rank, topic=topic, turn=turn, value=value, held=list(held), beside=list(beside),
+            timeout=UNTIL_DEADLINE,
+        )  # fmt: skip
+        ((answer, _),) = self._calls.run(f"agreement about {topic}", [Request(SCHEDULER, message)])
+        return answer
+
+    def barrier(self) -> None:
+        """Return once every rank has called it as often as this one."""
+        message = Barrier(sequence=0, rank=self._rank, turn=self._next_turn("barrier"), timeout=UNTIL_DEADLINE)
+        self._calls.run("barrier", [Request(SCHEDULER, message)])
+
+    def check_optimizer(self, what: str) -> None:
+        """Raise ConfigError unless the servers have an optimizer, whoever installed it."""
+        if not self._has_optimizer and self.optimizer() is None:
+            raise ConfigError(
+                f"{what} on an asynchronous store needs an optimizer on the servers: call set_optimizer first",
+                rank=self._rank,
+            )
+        self._has_optimizer = True
+
+    def learn_optimizer(self) -> None:
+        """Take up what the servers have, after somebody else installed it."""
+        spec = self.optimizer()
+        self._has_optimizer = spec is not None
+        self.needs_whole = spec is not None and find_optimizer(spec.name).whole
+
+    def optimizer(self) -> OptimizerSpec | None:
+        """Return the servers' optimizer, with the learning rate in force."""
+        spec = self.status(server_address(0)).optimizer
+        return None if spec is None else spec_from_json(spec)
+
+    def status(self, address: str) -> Status:
+        ((status, _),) = self._calls.run(f"status of {address}", [Request(address, AskStatus(sequence=0))])
+        assert isinstance(status, Status)
+        return status
+
+    def _next_turn(self, topic: str) -> int:
+        self._turns[topic] = self._turns.get(topic, 0) + 1
+        return self._turns[topic]
+
+
+def to_all_servers(num_servers: int, message: Message) -> list[Request]:
+    return [Request(server_address(server), message) for server in range(num_servers)]

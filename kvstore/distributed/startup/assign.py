@@ -1,0 +1,174 @@
+"""How keys come to be: rank 0 gives values to the servers, the other ranks wait for that and compare what they see.
+
+    rank 0                                                    rank 1
+    Assign(chunks)          ──▶ the chunks' servers
+                                       every server ◀──   Declare(keys): are shape, dtype and settings these?
+    Declare(keys, defines)  ──▶        every server ──▶   Declared: they are, and this is where the keys lie
+
+Rank 0 declares keys only when all their chunks are in place, so no push can come before the value.
+
+A worker that took the place of a lost one gives no values, even as rank 0. At its first push it enters the rounds: it
+declares its keys anew with the round after which it pushes. Each server answers with that round, or with a later one
+if that is complete already; from then on its rounds wait for the newcomer. So the question is repeated, with the latest
+of all answers, until the servers agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
+
+from msgspec import structs
+
+from kvstore.config import Config
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.key import DistKey, listed
+from kvstore.distributed.operation import UNTIL_DEADLINE, Answer, Request
+from kvstore.distributed.settings import to_all_servers
+from kvstore.errors import KeyNotInitializedError, PeerLostError
+from kvstore.machines.machine import server_address
+from kvstore.network.messages import Assign, AssignEntry, Declare
+from kvstore.network.wire import batched, frame_bytes
+from kvstore.terms import MAX_ENTRIES, Frame, Role
+from kvstore.values.arrays import host_view
+from kvstore.values.chunks import Placement
+from kvstore.values.digests import ZEROS, is_zero
+from kvstore.values.dtypes import NDArray, as_bytes_view
+
+Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
+"""By key and chunk, the digests of values that the servers got from other workers (`distributed/startup/broadcast`)."""
+
+
+class Assigner:
+    """One rank's part in giving keys their values. It remembers where each key lies."""
+
+    def __init__(self, calls: Calls, config: Config, rank: int, life: int) -> None:
+        """`life` says how many processes had this rank before, and were lost."""
+        self.entered = not life
+        """Whether servers wait for the pushes of this worker."""
+        self._calls = calls
+        self._rank = rank
+        self._life = life
+        self._message_bytes = config.message_bytes
+        self._placement = Placement(config.num_servers)
+
+    def place(self, keys: Iterable[DistKey]) -> None:
+        """Choose the servers of keys, if this rank gives the values. Keys that have a place keep it."""
+        if self._gives:
+            for key in sorted(keys, key=lambda key: key.nbytes, reverse=True):
+                key.first = self._placement.place(key.key, key.held_together)
+
+    @property
+    def _gives(self) -> bool:
+        return self._rank == 0 and self.entered
+
+    def assign(self, values: Mapping[DistKey, Any], supplied: Supplied | None = None) -> None:
+        """Return once the servers have rank 0's values (None: zeros) of the keys, and the keys know where they lie."""
+        if self._gives:
+            self._give(values, supplied)
+        else:
+            self._declare(list(values))
+
+    def enter(self, keys: Collection[DistKey]) -> None:
+        """Take part in the rounds of keys from now on, if this worker came in the place of a lost one.
+
+        Keys that are pushed equally often are at the same round, or at two that follow each other: all go on with the
+        later one, so that the newcomer and the others push them in the same steps.
+        """
+        if self.entered:
+            return
+        agreed = False
+        while not agreed:
+            asked = [key.round for key in keys]
+            self._declare(list(keys), enters=True)
+            latest = max(key.round for key in keys)
+            for key in keys:
+                if key.round == latest - 1 and key.round:  # a key still at round 0 may never be pushed
+                    key.round = latest
+            agreed = asked == [key.round for key in keys]
+        for key in keys:
+            key.entered = True
+        self.entered = True
+
+    def _give(self, values: Mapping[DistKey, Any], supplied: Supplied | None) -> None:
+        keys = list(values)
+        flats = [
+            (key, None if value is None else host_view(value, key.key).reshape(-1)) for key, value in values.items()
+        ]
+        self.place(keys)
+        what = f"value of {listed(keys)}"
+        size = sum(key.nbytes for key, flat in flats if flat is not None)
+        size -= sum(key.chunk_bytes(chunk) for key, chunk in supplied or ())
+        with self._calls.showing("sending values", size):
+            try:
+                self._calls.run_in_waves(what, assignments(flats, self._message_bytes, supplied))
+            except KeyNotInitializedError:  # a supplier has failed
+                self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
+        self._tell_servers(what, keys, defines=True)
+
+    def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
+        """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
+        for key in keys:
+            key.first = self._placement.first.get(key.key, 0)
+        answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
+        by_name = {key.key: key for key in keys}
+        for entry in (entry for declared, _ in answers for entry in declared.entries):
+            key = by_name[entry.definition.key]
+            key.first = self._placement.first[key.key] = entry.definition.first
+            key.on_one_server = entry.definition.on_one_server
+            if self._life:
+                key.round = key.heard = key.asked = max(key.round, entry.round)
+                key.epoch = max(key.epoch, entry.definition.epoch)
+                if entry.earlier is not None:
+                    key.encoder.earlier = entry.earlier
+
+    def _tell_servers(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
+        """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
+        lost: set[str] = set()
+        while True:
+            requests = [request for request in declarations(keys, self._life, **flags) if request.to not in lost]
+            try:
+                return self._calls.run(what, requests)
+            except PeerLostError as error:
+                needed = any(key.epoch == 1 or error.rank in key.servers for key in keys)
+                if needed or error.role != Role.SERVER or error.rank is None or server_address(error.rank) in lost:
+                    raise
+                lost.add(server_address(error.rank))
+
+
+def assignments(
+    values: Iterable[tuple[DistKey, NDArray | None]], message_bytes: int, supplied: Supplied | None = None
+) -> Iterator[Request]:
+    """Yield the messages that bring rank 0's flat values to the servers. Chunks are copied as they are needed.
+
+    A digest stands for each chunk that is all zeros or `supplied`.
+    """
+
+    def chunks() -> Iterator[tuple[str, AssignEntry, Frame]]:
+        for key, flat in values:
+            fields = structs.asdict(key.entry())
+            for chunk in key.chunks:
+                frame: Frame = b""
+                if flat is None or is_zero(flat[key.part(chunk)]):
+                    digest = ZEROS
+                elif not (digest := (supplied or {}).get((key, chunk), "")):
+                    frame = as_bytes_view(flat[key.part(chunk)].copy())
+                yield server_address(key.server(chunk)), AssignEntry(**fields, chunk=chunk, digest=digest), frame
+
+    for server, entries, frames in batched(chunks(), message_bytes):
+        message = Assign(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE)
+        yield Request(server, message, frames, size=sum(map(frame_bytes, frames)))
+
+
+def declarations(keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False) -> list[Request]:
+    """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
+    # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
+    entries = [key.entry() if key.entered or enters else structs.replace(key.entry(), round=0) for key in keys]
+    requests = []
+    for start in range(0, len(keys), MAX_ENTRIES):
+        message = Declare(
+            sequence=0, rank=keys[0].rank, entries=entries[start : start + MAX_ENTRIES], timeout=UNTIL_DEADLINE,
+            life=life, defines=defines, enters=enters,
+        )  # fmt: skip
+        requests += to_all_servers(keys[0].num_servers, message)
+    return requests

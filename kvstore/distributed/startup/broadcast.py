@@ -1,0 +1,148 @@
+"""`broadcast` without sending what the receiver already has, such as the weights of a pretrained model.
+
+1. Every rank computes a digest of each chunk of its own values, and the scheduler compares them key by key.
+2. A key that is equal on all ranks, and that the servers do not need, is not sent: servers get zeros in its place.
+3. Otherwise each server needs its chunks. If a worker on the server's machine has rank 0's value and rank 0 is
+   elsewhere, that worker supplies them, and rank 0's assignment names them by digest. Rank 0 sends the rest.
+4. Each rank pulls with the digests of its own chunks, and the servers send only those that differ.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+from msgspec import structs
+
+from kvstore.config import Config
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.key import DistKey, Receiver, listed
+from kvstore.distributed.operation import Request
+from kvstore.distributed.settings import JobSettings
+from kvstore.errors import KVStoreError, ProtocolError
+from kvstore.machines.machine import server_address
+from kvstore.network.addresses import is_on_this_machine
+from kvstore.network.broadcast_messages import Compared, HeldEntry, Supply, SupplyEntry
+from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.wire import batched, frame_bytes
+from kvstore.terms import MAX_ENTRIES, Frame
+from kvstore.values.arrays import host_view
+from kvstore.values.digests import ZEROS, combined, digest_of
+from kvstore.values.dtypes import NDArray, as_bytes_view
+
+
+@dataclass
+class Comparison:
+    """What one rank knows after all have compared their values.
+
+    `digests` has those of this rank's chunks. `shared` keys are not sent. `suppliers` has, by key and server, the rank
+    that supplies the chunks in place of rank 0.
+    """
+
+    digests: dict[DistKey, list[str]]
+    shared: set[DistKey] = field(default_factory=set)
+    suppliers: dict[DistKey, dict[int, int]] = field(default_factory=dict)
+
+    def supplied(self) -> dict[tuple[DistKey, int], str]:
+        """Return the digests of the chunks that rank 0 need not send, by key and chunk."""
+        return {
+            (key, chunk): self.digests[key][chunk]
+            for key, suppliers in self.suppliers.items()
+            for chunk in key.chunks
+            if key.server(chunk) in suppliers
+        }
+
+
+class Comparer:
+    """One rank's part in steps 1 to 3 of the module's text."""
+
+    def __init__(self, calls: Calls, settings: JobSettings, config: Config, servers: Sequence[str]) -> None:
+        """`servers`: their endpoints, by rank."""
+        self._calls = calls
+        self._settings = settings
+        self._message_bytes = config.message_bytes
+        self._beside = [server for server, endpoint in enumerate(servers) if is_on_this_machine(endpoint)]
+
+    def compare(self, values: Mapping[DistKey, Any], needed: Collection[DistKey]) -> Comparison:
+        """Wait for all ranks, and compare values with them. Servers get those that are `needed` in any case.
+
+        Raises MismatchError if the ranks name different keys.
+        """
+        keys = sorted(values, key=lambda key: repr(key.key))
+        found = Comparison({key: _digests(key, values[key]) for key in keys})
+        for start in range(0, max(len(keys), 1), MAX_ENTRIES):
+            batch = keys[start : start + MAX_ENTRIES]
+            held = [HeldEntry(combined(found.digests[key]), key in needed, key.first) for key in batch]
+            names = "" if start else json.dumps([key.key for key in keys])
+            answer = self._settings.agree("broadcast", names, held, self._beside)
+            if isinstance(answer, Compared):  # else rank 0 is gone, or this worker replaces a lost one
+                for key, entry in zip(batch, answer.entries, strict=True):
+                    key.first = entry.first
+                    if entry.shared:
+                        found.shared.add(key)
+                    elif entry.suppliers:
+                        found.suppliers[key] = dict(entry.suppliers)
+        return found
+
+    def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:
+        """Give the servers on this machine the chunks that this rank supplies, and wait for the other suppliers."""
+        if not comparison.suppliers:
+            return
+
+        def chunks() -> Iterator[tuple[str, SupplyEntry, Frame]]:
+            for key in mine:
+                flat = flat_value(key, values[key])
+                for chunk, digest in enumerate(comparison.digests[key]):
+                    if comparison.suppliers[key].get(key.server(chunk)) == rank and digest != ZEROS:
+                        frame = as_bytes_view(flat[key.part(chunk)].copy())
+                        yield server_address(key.server(chunk)), SupplyEntry(key.key, chunk), frame
+
+        mine = [key for key, suppliers in comparison.suppliers.items() if rank in suppliers.values()]
+        requests = (
+            Request(server, Supply(sequence=0, rank=rank, entries=entries), frames)
+            for server, entries, frames in batched(chunks(), self._message_bytes)
+        )
+        with contextlib.suppress(KVStoreError):  # rank 0 sends what the servers lack, and reports a lost server
+            self._calls.run_in_waves(f"value of {listed(mine)}", requests)
+        self._settings.agree("supplied values", "")
+
+
+class OwnValue(Receiver):
+    """Pulls only the chunks of a key that differ from `flat`, this rank's own value, and takes the others from there.
+
+    The key's usual receiver sees all of them, so the copy that compressed pulls build on is complete.
+    """
+
+    def __init__(self, key: DistKey, flat: NDArray, digests: Sequence[str]) -> None:
+        self._key = key
+        self._flat = flat
+        self._digests = digests
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        return structs.replace(self._key.receiver.ask(entry), digest=self._digests[entry.chunk])
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        if value.digest:
+            if value.digest not in (ZEROS, value.asked.digest) or frame_bytes(frame):
+                text = f"chunk {value.asked.chunk} of key {self._key.key!r} came with a digest that was not asked for"
+                raise ProtocolError(text, key=self._key.key)
+            own = self._flat[self._key.part(value.asked.chunk)]
+            frame = as_bytes_view(own if value.digest == value.asked.digest else np.zeros_like(own))
+        return self._key.receiver.take(value, frame)
+
+
+def flat_value(key: DistKey, value: Any) -> NDArray:
+    """Return a value as a flat array on the host. Ranks other than 0 may give a meta tensor, which counts as zeros."""
+    if key.rank and getattr(value, "is_meta", False):
+        return np.zeros(key.elements, key.dtype)
+    return host_view(value, key.key).reshape(-1)
+
+
+def _digests(key: DistKey, value: Any) -> list[str]:
+    flat = flat_value(key, value)
+    return [digest_of(flat[key.part(chunk)]) for chunk in key.chunks]

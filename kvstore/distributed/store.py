@@ -1,0 +1,487 @@
+"""`DistStore`: the distributed modes. Values live on the servers; this is a worker's end.
+
+The calling thread checks, sums the arrays of its devices, and encodes; the worker's thread (`worker`) sends,
+receives and writes pulled chunks straight into their destination, so both go on at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from os import PathLike
+from typing import Any
+
+from kvstore.checkpoint.format import USER_STATE
+from kvstore.checkpoint.layouts import source_of
+from kvstore.checkpoint.periodic import resumed
+from kvstore.checkpoint.registry import Registry
+from kvstore.compression.encoder import Prepared
+from kvstore.compression.policy import RAW, CompressionPolicy, warm_up
+from kvstore.config import Config
+from kvstore.distributed.calls import CallLock, Calls, lending
+from kvstore.distributed.exchange import Rounds, check_placement, check_whole, prepare_pushes, result_of_pull
+from kvstore.distributed.key import Destination, DistKey, avoid_overlap, collect, listed
+from kvstore.distributed.report import Reporter
+from kvstore.distributed.saving.checkpoint import DistState, check_servers
+from kvstore.distributed.saving.chunk_states import write_key
+from kvstore.distributed.saving.resume import Resumption
+from kvstore.distributed.saving.snapshots import Snapshots
+from kvstore.distributed.settings import JobSettings
+from kvstore.distributed.startup.assign import Assigner
+from kvstore.distributed.startup.broadcast import Comparer, Comparison, OwnValue, flat_value
+from kvstore.distributed.worker import WorkerThread
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError, PeerLeftError, PeerLostError
+from kvstore.machines.delivery import Deliveries
+from kvstore.machines.handle import Handle
+from kvstore.machines.interrupts import held
+from kvstore.machines.machine import SCHEDULER, server_address
+from kvstore.machines.member import Member
+from kvstore.optimizer.spec import check_rates
+from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
+from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
+from kvstore.terms import Key, Role
+from kvstore.values.arrays import check_outs, describe, host_view
+from kvstore.values.keys import (
+    KeyTable,
+    check_priority,
+    known,
+    mirrored,
+    outs_in,
+    pair_outs,
+    pair_values,
+    single_values,
+)
+from kvstore.values.state import VALUE
+
+
+class DistStore(KVStore):
+    """A KVStore whose values lie on servers. Joins the job, and returns once all its processes have joined."""
+
+    def __init__(self, name: str, config: Config, average: bool = False) -> None:
+        """`name` is 'dist_sync', 'dist_async' or the same with 'device', which sums on the arrays' device."""
+        if not name.endswith("_async"):
+            refuse_staleness(name, config)
+        elif config.resume:
+            raise ConfigError(f"{name!r} has no common rounds, and so no snapshot to go on from: use 'dist_sync'")
+        self._name = name
+        self._config = config
+        self._sync = name.endswith("_sync")
+        self._on_device = "_device_" in name
+        self._average = average
+        self._lock = CallLock()
+        self._process = os.getpid()
+        self._thread = WorkerThread(config)
+        self._thread.start()
+        self._keys: KeyTable[DistKey] = KeyTable(self.rank)
+        self._calls = Calls(config, self._thread, self._lock.let_pass)
+        self._rounds = Rounds(self._calls, self._thread.trace)
+        self._deliveries = Deliveries()
+        self._settings = JobSettings(self._calls, self.rank, config.num_servers)
+        self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
+        self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
+        self._registry = Registry()
+        self._earlier_rounds = 0
+        self._resumption: Resumption | None = None
+        if config.resume:
+            snapshot, self._user_state = resumed(config.resume)
+            self._earlier_rounds = snapshot.round
+            if not self.replaces:
+                source = source_of(snapshot)
+                self._resumption = Resumption(source, self._calls, self._settings, self.rank, self.num_workers)
+        if self.replaces:
+            self._user_state = self._settings.status(server_address(0)).user_state
+        machine = self._thread.machine
+        self._snapshots = Snapshots(self._calls, config, machine, self._earlier_rounds, on=self._sync)
+        self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
+
+    # --- who am I -------------------------------------------------------------------------------------------------
+
+    @property
+    def type(self) -> str:
+        return self._name
+
+    @property
+    def _member(self) -> Member:
+        return self._thread.machine.member
+
+    @property
+    def rank(self) -> int:
+        assert self._member.rank is not None
+        return self._member.rank
+
+    @property
+    def replaces(self) -> bool:
+        return self._member.life > 0
+
+    @property
+    def round(self) -> int:
+        return max((key.rounds_in_all for key in self._keys.values()), default=0)
+
+    @property
+    def joined_at(self) -> int:
+        return self.round if self.replaces else self._earlier_rounds
+
+    @property
+    def num_workers(self) -> int:
+        return self._config.num_workers
+
+    @property
+    def workers(self) -> tuple[int, ...]:
+        gone = self._member.gone
+        return tuple(rank for rank in range(self.num_workers) if (Role.WORKER, rank) not in gone)
+
+    def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
+        self._check_open()
+        wanted = role_to_count(role)
+        if timeout is None:
+            return self._member.num_dead(wanted)
+        status = self._settings.status(SCHEDULER)
+        return sum(
+            process.state == "lost" or (process.state == "active" and process.age > timeout)
+            for process in status.processes
+            if wanted in (None, process.role)
+        )
+
+    def is_capable(self, capability: str) -> bool:
+        return capability.lower() in ("optimizer", "compression", "asynchronous")
+
+    # --- values ---------------------------------------------------------------------------------------------------
+
+    def init(self, key: Keys, value: Array = None) -> None:
+        with self._opened():
+            values = {self._new_key(name, array): array for name, array in self._keys.new_values(key, value)}
+            self._assign(values | self._resumed_values(values))
+
+    def push(self, key: Keys, value: Array = None, priority: int = 0) -> None:
+        with held():
+            self._push(key, value, priority, deferred=True)
+
+    def pull(self, key: Keys, out: Array = None, priority: int = 0) -> Any:
+        with held():
+            return self._calls.wait(self.pull_async(key, out, priority))
+
+    def pushpull(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
+        with held():
+            return self._calls.wait(self.pushpull_async(key, value, out, priority))
+
+    def broadcast(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Any:
+        pairs = single_values(key, value, "broadcast")
+        outs, priority = pair_outs(key, out, "broadcast"), check_priority(priority)
+        results = self._broadcast(pairs, outs, priority, needed=True)
+        return mirrored(key, [results[name] for name, _ in outs]) if out is None else out
+
+    def _synchronize(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
+        pairs = single_values(names, values, "broadcast")
+        outs = [(name, [array] if in_place else []) for name, array in pairs]
+        # A worker that replaces a lost one can get the values only from the servers.
+        results = self._broadcast(pairs, outs, 0, needed=self._member.min_workers > 0)
+        return [results.get(name, array) for name, array in pairs]
+
+    def _broadcast(
+        self, pairs: Sequence[tuple[Key, Any]], outs: Sequence[tuple[Key, list[Any]]], priority: int, needed: bool
+    ) -> dict[Key, Any]:
+        """Return what was pulled, by key. Unless the servers need them, keys that all ranks share are left out."""
+        with self._opened():
+            self._calls.flush()
+            values = {self._new_key(name, array): array for name, array in pairs}
+            check_outs(outs, {new.key: new.template for new in values})
+            saved = self._resumed_values(values)
+            values |= saved
+            self._assigner.place(values)
+            # All ranks wait here for each other: none may see the new value before its own call.
+            comparison = self._comparer.compare(values, values if needed else saved)
+            self._comparer.supply(values, comparison, self.rank)
+            self._assign(values, comparison)
+            targets = dict(outs)
+            flats = {key: flat_value(key, value) for key, value in values.items() if key not in comparison.shared}
+            destinations = [Destination(key, targets[key.key]) for key in flats]
+            avoid_overlap(destinations, list(flats.values()))
+            own = {key.key: OwnValue(key, flat, comparison.digests[key]) for key, flat in flats.items()}
+            with self._calls.showing("receiving values", sum(key.nbytes for key in flats)):
+                self._calls.wait(self._rounds.pull(destinations, priority, lambda: None, own))
+        return {destination.key.key: destination.finish() for destination in destinations}
+
+    def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
+        pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
+        with self._opened():
+            self._calls.flush()
+            values = self._keys.with_values(pairs, "set_value")
+            with self._calls.showing("sending values", sum(target.nbytes for target, _ in values)):
+                for target, (array,) in values:
+                    arrays = {VALUE: host_view(array, target.key, target.dtype)}
+                    write_key(self._calls, target, arrays, 0 if reset_optimizer else None, target.encoder.earlier)
+
+    def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
+        return lending(lambda: self._push(key, value, priority))
+
+    def pull_async(self, key: Keys, out: Array = None, priority: int = 0) -> Handle:
+        return lending(lambda: self._pull(key, outs_in(key, out), priority))
+
+    def pushpull_async(self, key: Keys, value: Array = None, out: Array = None, priority: int = 0) -> Handle:
+        return lending(lambda: self._push(key, value, priority, pull=True, out=out))
+
+    def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
+        """Make the next round of these keys void on all ranks, whose pulls raise what this returns."""
+        with self._opened():
+            keys = known(self._keys, names, "leave_out", self.rank)
+            self._assigner.enter(self._keys.values())
+            number = keys[0].round + 1
+            text = f"rank {self.rank} {reason}: round {number} of {listed(keys)} is void on all ranks"
+            error = KVStoreError(f"{text}: go on with the next step", key=names[0], rank=self.rank, round=number)
+            self._rounds.leave_out(keys, 0, error)
+        return error
+
+    def _pull(self, names: Keys, out: Array, priority: int) -> Handle:
+        priority = check_priority(priority)
+        with self._opened(alone=False):
+            self._calls.raise_deferred()
+            destinations = [Destination(*pair) for pair in self._keys.with_outs(names, out, "pull")]
+            finish = partial(result_of_pull, names, out, destinations)
+            if not any(destination.on_device for destination in destinations):
+                return self._rounds.pull(destinations, priority, finish)
+            arrival = self._rounds.pull(destinations, priority, lambda: None)
+        return self._deliveries.add(arrival, finish)
+
+    def _push(
+        self, names: Keys, value: Array, priority: int, *, pull: bool = False, out: Array = None, deferred: bool = False
+    ) -> Handle:
+        """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
+        what = "pushpull" if pull else "push"
+        self._tell_of_change()
+        priority = check_priority(priority)
+        with self._opened():
+            if pull:
+                self._calls.raise_deferred()
+            gradients = self._keys.with_values(pair_values(names, value, what), what)
+            destinations = [Destination(*pair) for pair in self._keys.with_outs(names, out, what)] if pull else []
+            keys = [key for key, _ in gradients]
+            self._assigner.enter(self._keys.values())
+            if not self._sync:
+                self._settings.check_optimizer(what)
+            self._calls.check_room()
+            if self._resumption is not None:
+                self._resumption.check_complete(keys)
+            self._snapshots.before_push(keys, self._keys, self.user_state)
+            prepared = self._prepared(keys, [arrays for _, arrays in gradients], priority)
+            if pull:
+                avoid_overlap(destinations, [gradient.flat for gradient in prepared])
+            finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
+            on_device = any(destination.on_device for destination in destinations)
+            pushes = list(zip(keys, prepared, strict=True))
+            handle = self._rounds.push(pushes, destinations, priority, (lambda: None) if on_device else finish)
+        self._calls.leave_behind(handle, deferred)
+        return self._deliveries.add(handle, finish) if on_device else handle
+
+    def _prepared(self, keys: Sequence[DistKey], values: Sequence[Sequence[Any]], priority: int) -> list[Prepared]:
+        """Sum over devices and check everything. After NonFiniteError the round is void, else nothing has changed."""
+        policy = self._settings.compression
+        for key in keys:
+            if key.void:  # drop the residual of a void round, whose gradient is often a thousand times too large
+                key.encoder.forget_unsent()
+                key.void = False
+        try:
+            params = [RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype) for key in keys]
+            prepared = prepare_pushes(keys, values, params, self._on_device)
+            check_whole(zip(keys, prepared, strict=True), self._config.limits.frame)
+            if policy is not None:
+                policy.watch.look(prepared)  # warns of ill-suited settings
+            return prepared
+        except NonFiniteError as error:
+            raise self._rounds.refuse(keys, priority, error) from None
+
+    # --- updates and compression ----------------------------------------------------------------------------------
+
+    def set_optimizer(self, optimizer: Any, **params: Any) -> None:
+        spec = make_bounded_spec(optimizer, params, self._config)
+        with self._opened():
+            self._calls.flush()
+            self._settings.set_optimizer(spec)
+            if self._resumption is not None:
+                self._resumption.set_optimizer(spec)
+
+    def _restore_optimizer_settings(self) -> None:
+        with self._opened():
+            if self._resumption is not None:
+                self._resumption.restore_optimizer_settings()
+
+    def set_learning_rate(
+        self, learning_rate: float | None = None, multipliers: Mapping[str, float] | None = None
+    ) -> None:
+        rate, factors = check_rates(learning_rate, multipliers)
+        with self._opened():
+            self._settings.set_learning_rate(rate, factors)
+
+    def set_updater(self, updater: Updater | None) -> None:
+        """Raise NotSupportedError, because no code travels to the servers."""
+        raise NotSupportedError(
+            f"set_updater is not supported by {self.type!r}: updates run on the servers, and no code is sent to them; "
+            "use set_optimizer, with an own class registered by kvstore.optimizer.register_optimizer if need be"
+        )
+
+    def set_gradient_compression(
+        self, params: Mapping[str, Any], per_key: Mapping[str, Mapping[str, Any]] | None = None
+    ) -> None:
+        policy = CompressionPolicy.parse(params, per_key)
+        policy.check_workers(self.num_workers, self._member.min_workers > 0)
+        if not self._sync:
+            policy.check_asynchronous(self.type)
+        warm_up(policy, announce=self.rank == 0)
+        with self._opened():
+            for key in self._keys.values():
+                policy.params_for(key.key, key.elements, key.dtype)  # raises if it would compress integers
+            check_placement(policy, self._keys.values())
+            self._set_compression(policy)
+
+    def clear_gradient_compression(self, flush: bool = True) -> None:
+        with self._opened():
+            self._set_compression(None, flush)
+            for key in [] if flush else self._keys.values():
+                key.encoder.reset()
+
+    def _set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
+        self._calls.flush()  # rounds that were pushed before belong to the setting before
+        if self.replaces:
+            self._settings.adopt_compression(policy)
+        else:
+            self._settings.set_compression(policy, flush)
+        for key in self._keys.values():
+            key.follow(self._settings.compression)
+
+    # --- the job --------------------------------------------------------------------------------------------------
+
+    def barrier(self) -> None:
+        with self._opened():
+            self._calls.flush()
+            self._settings.barrier()
+
+    def agree(self, topic: str, value: str) -> None:
+        """Wait until every rank has given its value for this topic. Raises MismatchError on all if they differ."""
+        with self._opened():
+            self._settings.agree(topic, value)
+
+    @property
+    def chunk_elements(self) -> int:
+        """Elements per chunk: what is encoded at once."""
+        return self._config.chunk_elements
+
+    def stats(self) -> dict[str, Any]:
+        self._check_open()
+        return collect([*self._keys.values()], self._config.num_servers)
+
+    def save(self, path: str | PathLike[str]) -> None:
+        with self._opened():
+            self._state_at_rest().save(path, self.user_state)
+            self._wait_for_all_ranks()
+
+    def load(self, path: str | PathLike[str]) -> None:
+        with self._opened():
+            checkpoint = self._state_at_rest().load(path)
+            self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
+        self._registry.finish_load(checkpoint, os.fspath(path), self.rank)
+
+    def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
+        with self._opened():
+            self._state_at_rest().save_optimizer(path, dump_optimizer)
+            self._wait_for_all_ranks()
+
+    def load_optimizer_states(self, path: str | PathLike[str]) -> None:
+        with self._opened():
+            self._state_at_rest().load(path, values=False)
+
+    def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
+        """Let snapshots keep the bytes that a binding's `copy` returns. Return those that a resumed job has, or None.
+
+        Bytes that are `replicated` are the model of all ranks. One rank writes them, and rank 0 alone gets them back.
+        Such a `copy` is not called again before what it returned is written.
+        """
+        self._snapshots.keep(name, copy, replicated)
+        return None if self._resumption is None else self._resumption.kept_state(name, replicated)
+
+    @property
+    def snapshot_due(self) -> bool:
+        """Whether a snapshot is taken at the first push of the next step; bindings ask for this."""
+        return self._snapshots.due
+
+    def _leave(self, failed: bool) -> None:
+        try:
+            if not failed:
+                self._calls.flush()
+                self._deliveries.write_arrived()
+        finally:
+            self._closed = True
+            self._calls.close(leave=not failed)
+            self._keys.clear()
+
+    # --- shared ---------------------------------------------------------------------------------------------------
+
+    def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
+        """Return the values that new keys get from the snapshot of a resumed job, in place of the script's."""
+        new = [key for key in keys if key.key not in self._keys]
+        return {} if self._resumption is None else self._resumption.values(new)
+
+    def _assign(self, values: dict[DistKey, Any], comparison: Comparison | None = None) -> None:
+        """Give keys their values on the servers."""
+        new = [key for key in values if key.key not in self._keys]
+        if new and self.replaces and self._assigner.entered:
+            raise ConfigError(
+                f"rank {self.rank} took the place of a lost worker, so it cannot know whether the job has key "
+                f"{new[0].key!r}: let the script make all keys before its first push", key=new[0].key, rank=self.rank,
+            )  # fmt: skip
+        if comparison is None:
+            self._assigner.assign(values)
+        else:
+            self._assigner.assign(values | dict.fromkeys(comparison.shared), comparison.supplied())
+        self._keys.update((key.key, key) for key in values)
+        if self._resumption is not None:
+            self._resumption.restore({key: values[key] for key in new})
+
+    @contextlib.contextmanager
+    def _opened(self, alone: bool = True) -> Iterator[None]:
+        """Let one call run at a time. The process is checked first, since a fork may have copied a held lock."""
+        self._check_open()
+        with self._lock.take(alone) as free:
+            self._check_open()
+            if free:
+                self._rounds.make_up()  # voids the rest of an earlier push that failed midway
+            yield
+        self._deliveries.write_arrived()
+
+    def _new_key(self, key: Key, array: Any) -> DistKey:
+        config = self._config
+        template = describe(array, key)
+        policy = self._settings.compression
+        on_one_server = self._settings.needs_whole or (policy is not None and policy.whole(key, template.dtype))
+        new = DistKey(
+            key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
+            rank=self.rank, on_one_server=on_one_server, sync=self._sync, average=self._average,
+            staleness=-1 if config.staleness is None else config.staleness,
+            on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=key in self._extrapolated,
+        )  # fmt: skip
+        new.encoder.earlier = self._earlier_rounds
+        new.follow(policy)
+        if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
+            # The epoch counts assignments. A replacement that has not entered the rounds yet assigns nothing.
+            new.epoch, new.round, new.counters = old.epoch + old.entered, old.round, old.counters
+            new.sent_as = old.sent_as
+            new.encoder.earlier = old.encoder.earlier
+        return new
+
+    def _wait_for_all_ranks(self) -> None:
+        """Wait until no rank changes anything; with a worker gone, what is left can still be saved."""
+        if self.replaces:
+            raise NotSupportedError(
+                f"rank {self.rank} took the place of a lost worker, and does not meet the others in save and load: "
+                "launch the job with --checkpoint-dir instead", rank=self.rank,
+            )  # fmt: skip
+        check_servers(self._member.gone.values())
+        self._calls.flush()
+        with contextlib.suppress(PeerLostError, PeerLeftError):
+            self._settings.barrier()
+
+    def _state_at_rest(self) -> DistState:
+        self._wait_for_all_ranks()
+        out = {rank for role, rank in dict(self._member.gone) if role is Role.WORKER} | self._member.ever_lost
+        live = [rank for rank in range(self.num_workers) if rank not in out]
+        return DistState(self._calls, self._keys, self.rank, live, self._settings, self.num_workers, self._registry)

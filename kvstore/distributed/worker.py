@@ -1,0 +1,156 @@
+"""A worker of a job with servers: its machine, which is pure, and the thread that runs it over a transport.
+
+The machine is made of the worker's membership in the job and its session with the servers.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+from collections.abc import Iterable, Sequence
+
+from kvstore.config import Config
+from kvstore.distributed.operation import Operation, Part, Push
+from kvstore.distributed.session import Session
+from kvstore.errors import KVStoreError, PeerLostError
+from kvstore.machines.machine import SCHEDULER, Action, Connect, server_address
+from kvstore.machines.member import Member, MemberMachine
+from kvstore.machines.thread import MachineThread
+from kvstore.machines.trace import Timer, Trace
+from kvstore.machines.transfer import Transfer
+from kvstore.network.addresses import scheduler_endpoint
+from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Start
+from kvstore.network.shared import SharedTransport
+from kvstore.network.transport import Transport
+from kvstore.network.zmq import ZmqTransport
+from kvstore.terms import Failure, Frame, Role
+
+
+class WorkerMachine(MemberMachine):
+    """Messages of the scheduler about membership go to `member`, everything else to `session` (None before Start)."""
+
+    def __init__(self, config: Config, member: Member, timer: Timer | None = None) -> None:
+        self.member = member
+        self._timer = timer
+        self.session: Session | None = None
+        self.snapshot_rounds: tuple[int, ...] = ()
+        """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
+        self._config = config
+        self.announced: tuple[Transfer, int, int] | None = None
+        """A transfer of many operations that a caller makes: `Session.covered` at its start, and its size."""
+
+    def transfer(self) -> Transfer | None:
+        if self.session is None:
+            return None
+        if (announced := self.announced) is None:
+            return self.session.transfer()
+        transfer, before, size = announced
+        return transfer._replace(share=(self.session.covered - before) / max(size, 1))
+
+    def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
+        if self.session is None:
+            operation.refuse(parts, self.member.error or KVStoreError("the job has not started"))
+            return []
+        begins = not self.member.trains and any(isinstance(part, Push) for part in parts)
+        return (self.member.begin_training() if begins else []) + self.session.submit(operation, parts, now)
+
+    def give_up(self, operation: Operation, error: KVStoreError) -> list[Action]:
+        if self.session is not None:
+            self.session.fail(operation, error)
+        return []
+
+    def end(self, error: KVStoreError) -> None:
+        """End all operations, because the network is closed."""
+        if self.session is not None:
+            self.session.fail_all(error)
+
+    def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
+        if sender == SCHEDULER and self.member.concerns(message):
+            return [*self.member.receive(message, now), *self._follow(now)]
+        if isinstance(message, AnnounceSnapshot):
+            if message.round not in self.snapshot_rounds:  # each server tells of it
+                self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
+            return []
+        if isinstance(message, Failed):
+            self._learn_from(message.failure)
+        return [*self._follow(now), *(self.session.receive(sender, message, frames, now) if self.session else [])]
+
+    def unreachable(self, to: str, now: float) -> list[Action]:
+        """A connection broke. Before the start, what was lost comes again with the next sign of life."""
+        return self.session.unreachable(to, now) if self.session else []
+
+    def tick(self, now: float) -> list[Action]:
+        actions = [*self.member.tick(now), *self._follow(now)]
+        if self.session is None:
+            return actions
+        return actions + self.member.tell_progress(self.session.progressed_at, now) + self.session.tick(now)
+
+    def _learn_from(self, failure: Failure) -> None:
+        """Count a peer as lost when an error says so: the user may ask before the scheduler's roster has arrived."""
+        error = failure.to_error()
+        if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
+            self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
+
+    def _follow(self, now: float) -> list[Action]:
+        actions: list[Action] = []
+        for event in self.member.take_events():
+            match event:
+                case Start(rank=rank, servers=servers):
+                    self.session = Session(self._config, rank, len(servers), self._timer)
+                    actions += [Connect(server_address(number), server) for number, server in enumerate(servers)]
+                case Gone(role=Role.SERVER) as gone:
+                    if self.session:
+                        self.session.fail_server(gone.rank, _server_lost(gone))
+                case Gone():
+                    pass  # a lost worker: servers and scheduler end exactly the waits that need it
+                case KVStoreError() as error:
+                    if self.session:
+                        self.session.fail_all(error)
+        return actions
+
+
+def _server_lost(gone: Gone) -> PeerLostError:
+    how = f"ended with exit code {gone.exit_code}" if gone.exit_code is not None else "was lost"
+    return PeerLostError(
+        f"server {gone.rank} {how} (last heard of {gone.age:.1f} s before); the chunks it held are gone",
+        role=Role.SERVER.value, rank=gone.rank, age=gone.age,
+    )  # fmt: skip
+
+
+class WorkerThread(MachineThread[WorkerMachine]):
+    """The thread that runs a worker's machine. All methods may be called from any thread."""
+
+    def __init__(self, config: Config) -> None:
+        member = Member(
+            config, Role.WORKER, wanted_rank=config.worker_id, pid=os.getpid(), host=socket.gethostname(),
+            scheduler=scheduler_endpoint(config),
+        )  # fmt: skip
+        self.trace = Trace(config.trace) if config.trace else None
+        super().__init__(config, WorkerMachine(config, member, self.trace.step if self.trace else None))
+
+    @property
+    def extended_at(self) -> float:
+        """When progress in the job last extended deadlines."""
+        return -math.inf if self.machine.session is None else self.machine.session.extended_at
+
+    def close(self, leave: bool = True) -> None:
+        """Leave the job, end the thread, and write the trace."""
+        super().close(leave)
+        if self.trace is not None:
+            self.trace.write(self.machine.member.job, Role.WORKER, self.machine.member.rank or 0)
+
+    def submit(self, operation: Operation, parts: Iterable[Part]) -> None:
+        """Hand parts of an operation over; errors end the operation."""
+        handed = list(parts)
+        self.post(
+            lambda now: self.machine.submit(operation, handed, now), lambda error: operation.refuse(handed, error)
+        )
+
+    def give_up(self, operation: Operation, error: KVStoreError) -> None:
+        """Fail an abandoned operation. Once its handle is done, nothing writes to the caller's arrays any more."""
+        self.post(lambda now: self.machine.give_up(operation, error), lambda _: operation.fail(error))
+
+    def open(self) -> Transport:
+        """Large frames go to servers on this host through shared memory; what a lost connection took is repeated."""
+        return SharedTransport(ZmqTransport(self._config, watch=True), self._config)

@@ -1,0 +1,206 @@
+"""A store that goes on from a snapshot, and one whose servers write snapshots, against a job in this process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from kvstore.checkpoint.periodic import HeldChunk, Snapshot, latest_whole, resume_text, write_part
+from kvstore.errors import ArrayError, CheckpointError
+from tests.kvstore.conftest import wait_for_snapshot
+
+MakeJob = Callable[..., Any]
+
+
+@pytest.fixture
+def saved(tmp_path: Path) -> str:
+    """A checkpoint of round 40 by two servers: key 'w' is [1, 2, 3, 4], its momentum 1, the learning rate 0.5."""
+    snapshot = Snapshot(tmp_path, 40, "00000000", 2)
+    optimizer = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.5}}
+    for server, value in enumerate(([1, 2], [3, 4])):
+        arrays = {"value": np.array(value, np.float32), "state/momentum": np.ones(2, np.float32)}
+        write_part(snapshot, server, [HeldChunk("w", (4,), 2 * server, 40, arrays)], optimizer, {"epoch": 3})
+    return resume_text(snapshot)
+
+
+def test_files_keep_the_names_by_which_older_snapshots_are_found(saved: str, tmp_path: Path) -> None:
+    assert latest_whole(tmp_path).part(1).name == "round-40.00000000.server-1-of-2"
+
+
+@pytest.mark.parametrize("optimizer_first", [True, False])
+def test_values_state_and_learning_rate_go_on(
+    make_job: MakeJob, saved: str, optimizer_first: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The momentum m becomes 0.5 m - 0.5 g. This script makes g the mean of two workers."""
+
+    def work(store: Any) -> Any:
+        calls = [
+            lambda: store.set_optimizer("sgd", learning_rate=0.25, momentum=0.5, rescale_grad=0.5),
+            lambda: store.init("w", np.zeros(4, np.float32)),
+        ]
+        for call in calls if optimizer_first else reversed(calls):
+            call()
+        first = store.pull("w")
+        return store.user_state, first, store.pushpull("w", np.full(4, 3, np.float32))
+
+    for state, first, second in make_job(2, 3, resume=saved).parallel(work):
+        assert state == {"epoch": 3}
+        np.testing.assert_array_equal(first, [1, 2, 3, 4])
+        np.testing.assert_array_equal(second - first, np.full(4, -1))
+    assert any("learning rate goes on as in the checkpoint of round 40" in text for text in caplog.messages)
+
+
+def test_only_the_first_broadcast_takes_the_saved_value(make_job: MakeJob, saved: str) -> None:
+    store = make_job(resume=saved).stores[0]
+    ones = np.ones(4, np.float32)
+    np.testing.assert_array_equal(store.broadcast("w", ones), [1, 2, 3, 4])
+    np.testing.assert_array_equal(store.broadcast("w", ones), ones)
+
+
+def test_another_shape_is_refused(make_job: MakeJob, saved: str) -> None:
+    with pytest.raises(ArrayError, match="the value in the checkpoint of round 40"):
+        make_job(resume=saved).stores[0].init("w", np.zeros(5, np.float32))
+
+
+def test_another_optimizer_is_refused(make_job: MakeJob, saved: str) -> None:
+    store = make_job(resume=saved).stores[0]
+    with pytest.raises(CheckpointError, match=r"of the optimizer 'sgd', this store has 'adam'"):
+        store.set_optimizer("adam")
+    store.set_optimizer("sgd", learning_rate=0.5, momentum=0.5)
+    store.init("w", np.zeros(4, np.float32))
+    np.testing.assert_array_equal(store.pushpull("w", np.ones(4, np.float32)), [1, 2, 3, 4])
+
+
+def test_what_the_script_does_not_take_up_is_told_once(
+    make_job: MakeJob, saved: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = make_job(resume=saved).stores[0]
+    store.init("weight", np.zeros(4, np.float32))
+    for _ in range(2):
+        store.pushpull("weight", np.ones(4, np.float32))
+    optimizer, keys = caplog.messages
+    assert "the optimizer 'sgd', but none is set" in optimizer
+    assert "1 keys that the script has not made: 'w'" in keys
+
+
+def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
+    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = make_job(snapshot_dir=str(tmp_path), snapshot_every=1).stores[0]
+    store.init("w", np.zeros(4, np.float32))
+    for _ in range(5):
+        store.pushpull("w", np.ones(4, np.float32))
+        if store._snapshots._writing is not None:
+            store._snapshots._writing.join(20)
+    (text,) = caplog.messages
+    assert "no checkpoint of round 1: no optimizer is set on the servers" in text
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_resumed_job_counts_on(make_job: MakeJob, saved: str, tmp_path: Path) -> None:
+    store = make_job(resume=saved, snapshot_dir=str(tmp_path), snapshot_every=3).stores[0]
+    store.set_optimizer("sgd", learning_rate=0.5, momentum=0.5)
+    store.init("w", np.zeros(4, np.float32))
+    for _ in range(4):  # the snapshot is taken as the next round begins
+        store.pushpull("w", np.ones(4, np.float32))
+    store._snapshots._writing.wait(20)
+    assert latest_whole(tmp_path).round == 42
+
+
+def train(codec: str, total: int = 6) -> Callable[[Any], bytes]:
+    def work(store: Any) -> bytes:
+        store.set_optimizer("sgd", learning_rate=0.1)
+        store.set_gradient_compression({"type": codec})
+        weights = store.broadcast("w", np.zeros((100, 100), np.float32))
+        while store.round < total:
+            noise = np.random.default_rng([store.round, store.rank]).standard_normal((100, 100), np.float32)
+            store.pushpull("w", weights + noise, out=weights)
+            wait_for_snapshot(store)
+        return bytes(weights.tobytes())
+
+    return work
+
+
+@pytest.mark.parametrize("codec", ["2bit", "dgc", "powersgd", "randomk"])
+def test_compression_goes_on_bit_for_bit(
+    make_job: MakeJob, tmp_path: Path, codec: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    undisturbed = make_job(2, 2, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(train(codec))
+    caplog.clear()  # kernels may have been compiled
+    assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(train(codec)) == undisturbed
+    assert not caplog.messages
+
+
+def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "kvstore.distributed.saving.snapshots.SHORTEST_INTERVAL", 30.0
+    )  # no other one, however slow this is
+    job = make_job(3, 2, snapshot_dir=str(tmp_path))
+    job.parallel(train("2bit", 2))
+    job.stores[0]._snapshots._last_time -= 30
+    job.parallel(train("2bit"))
+    snapshot = latest_whole(tmp_path)
+    assert (snapshot.round, snapshot.ranks()) == (3, {0, 1, 2})
+
+
+def test_files_of_workers_that_are_damaged_missing_or_left_over(
+    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    make_job(2, snapshot_dir=str(tmp_path), snapshot_every=1).parallel(train("2bit", 5))
+    assert {path.name.partition(".")[0] for path in tmp_path.iterdir()} == {"round-3", "round-4"}
+    caplog.clear()
+    latest = latest_whole(tmp_path)
+    latest.worker_file(1).write_bytes(latest.worker_file(1).read_bytes()[:-1])
+    before = latest_whole(tmp_path)
+    assert before.round == 3
+    assert caplog.messages == [f"the checkpoint of round 4 is not used: {latest.worker_file(1)} is missing or damaged"]
+    before.worker_file(1).unlink()
+    assert latest_whole(tmp_path) == latest
+    caplog.clear()
+    for workers in (1, 3):
+        assert len(set(make_job(workers, resume=resume_text(latest)).parallel(train("2bit", 8)))) == 1
+    damaged, missing, left_over = sorted(caplog.messages)
+    assert "rank 1 goes on without what was its own" in damaged and "is damaged" in damaged
+    assert "rank 2 goes on without what was its own" in missing and "cannot be read" in missing
+    assert "this job has no ranks [1]" in left_over
+
+
+def test_a_snapshot_follows_where_its_round_is_left_out(make_job: MakeJob, tmp_path: Path) -> None:
+    """So it is with every second round of a GAN's critic, which gets gradients in the generator's step too."""
+
+    def work(store: Any) -> None:
+        train("2bit", 3)(store)
+        store.leave_out(["w"], "made no step")
+        store.pushpull("w", np.ones((100, 100), np.float32))
+        wait_for_snapshot(store)
+
+    make_job(2, snapshot_dir=str(tmp_path), snapshot_every=3).parallel(work)
+    assert latest_whole(tmp_path).round == 4
+
+
+def test_it_is_told_once_that_new_keys_hold_snapshots_up(
+    make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = make_job(snapshot_dir=str(tmp_path)).stores[0]
+    train("2bit")(store)
+    store.init("new", np.zeros(4, np.float32))
+    store._snapshots._step_began -= 61
+    for told in (0, 1, 1):  # the first push may belong to a slow step
+        store.pushpull("new", np.ones(4, np.float32))
+        assert caplog.text.count("no snapshots while kv.round stands still: key 'new'") == told
+
+
+def test_a_worker_that_has_sent_its_whole_residual_has_not_lost_its_file(make_job: MakeJob, tmp_path: Path) -> None:
+    store = make_job(snapshot_dir=str(tmp_path), snapshot_every=2).stores[0]
+    train("2bit", 3)(store)
+    store.clear_gradient_compression()
+    for _ in range(2):
+        store.pushpull("w", np.ones((100, 100), np.float32))
+    wait_for_snapshot(store)
+    assert latest_whole(tmp_path).round == 4

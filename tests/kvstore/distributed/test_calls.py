@@ -1,0 +1,167 @@
+"""Operations in the background, and errors that nobody waited for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, cast
+
+import pytest
+
+from kvstore.config import Config
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.operation import Operation, Part, Push, Request
+from kvstore.distributed.worker import WorkerThread
+from kvstore.errors import KVStoreError, OperationTimeoutError, ServerError
+from kvstore.machines.machine import SCHEDULER
+from kvstore.network.messages import Beat, PushEntry
+
+
+class Recorder:
+    """Stands for the worker thread: keeps what it is given."""
+
+    extended_at = 0.0
+
+    def __init__(self) -> None:
+        self.taken: list[tuple[Operation, list[Part]]] = []
+
+    def submit(self, operation: Operation, parts: Sequence[Part]) -> None:
+        self.taken.append((operation, list(parts)))
+
+    def give_up(self, operation: Operation, error: KVStoreError) -> None:
+        operation.fail(error)
+
+    def close(self, leave: bool = True) -> None:
+        pass
+
+
+@pytest.fixture
+def recorder() -> Recorder:
+    return Recorder()
+
+
+@pytest.fixture
+def calls(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> Iterator[Calls]:
+    made = Calls(Config(timeout=0.1, queue_bytes=1024), cast(WorkerThread, recorder))
+    monkeypatch.setattr("kvstore.distributed.calls.GRACE", 0.1)
+    yield made
+    made.close()
+
+
+def request() -> Request:
+    return Request(SCHEDULER, Beat())
+
+
+def test_an_operation_ends_its_handle(calls: Calls) -> None:
+    operation = calls.begin("pull", 2, finish=lambda: "done")
+    handle = operation.handle
+    operation.part_done()
+    assert not handle.done()
+    operation.part_done()
+    assert handle.wait(0) == "done"
+
+
+def test_errors_of_finishing_surface_where_the_caller_waits(calls: Calls) -> None:
+    def finish() -> None:
+        raise ValueError("no such memory")
+
+    operation = calls.begin("pull", 1, finish=finish)
+    handle = operation.handle
+    operation.part_done()
+    with pytest.raises(ValueError, match="no such memory"):
+        handle.wait(0)
+
+
+def test_no_parts_are_done_at_once(calls: Calls) -> None:
+    assert calls.begin("push", 0).handle.done()
+
+
+def test_deferred_errors_are_raised_once(calls: Calls) -> None:
+    operation = calls.begin("push", 1)
+    handle = operation.handle
+    calls.leave_behind(handle)
+    calls.raise_deferred()
+    operation.fail(ServerError("refused", key="w"))
+    with pytest.raises(ServerError, match="refused"):
+        calls.raise_deferred()
+    calls.raise_deferred()
+
+
+def test_flush_waits_for_all_and_raises_the_error(calls: Calls) -> None:
+    good = calls.begin("push", 1)
+    first = good.handle
+    bad = calls.begin("push", 1)
+    second = bad.handle
+    calls.leave_behind(first)
+    calls.leave_behind(second)
+    bad.fail(ServerError("lost"))
+    with pytest.raises(OperationTimeoutError, match="push"):
+        calls.flush()  # the other one does not end: that must not look like success
+    good.part_done()
+    with pytest.raises(ServerError, match="lost"):
+        calls.flush()
+    calls.flush()
+
+
+def test_flush_waits_for_asynchronous_pushes_but_leaves_their_errors_to_their_handles(calls: Calls) -> None:
+    operation = calls.begin("push_async", 1)
+    handle = operation.handle
+    calls.leave_behind(handle, deferred=False)
+    with pytest.raises(OperationTimeoutError):
+        calls.flush()
+    operation.fail(ServerError("refused"))
+    calls.flush()
+    with pytest.raises(ServerError):
+        handle.wait(0)
+
+
+def test_errors_that_nobody_heard_of_are_logged_at_exit(calls: Calls, caplog: pytest.LogCaptureFixture) -> None:
+    """The last pushes failed, and the program ended as if all had gone well."""
+    for text in ("disk full", "refused"):
+        operation = calls.begin(f"push of {text}", 1)
+        handle = operation.handle
+        calls.leave_behind(handle)
+        operation.fail(ServerError(text))
+    calls._close_at_exit(failed=False)
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert "disk full" in caplog.text
+
+
+def test_failed_pushes_do_not_pile_up(calls: Calls) -> None:
+    for _ in range(100):
+        operation = calls.begin("push", 1)
+        handle = operation.handle
+        calls.leave_behind(handle)
+        operation.fail(ServerError("refused"))
+    assert len(calls._background) <= 20
+
+
+def test_unacknowledged_bytes_are_bounded(calls: Calls, recorder: Recorder) -> None:
+    part: Any = Push(0, PushEntry("w", 0, 1, "none"), b"x" * 1000)
+    first = calls.begin("push", 1)
+    calls.feed(first, [[part]])
+    calls.check_room()  # 24 bytes are free
+    second = calls.begin("push", 3)
+    handle = second.handle
+    with pytest.raises(OperationTimeoutError, match="KVSTORE_QUEUE_BYTES"):
+        calls.feed(second, [[part], [part, part]])
+    with pytest.raises(OperationTimeoutError):
+        handle.wait(0)
+    assert [operation for operation, batch in recorder.taken for _ in batch] == [first, second, second, second], (
+        "a call that has begun is delivered whole"
+    )
+    with pytest.raises(OperationTimeoutError, match="4000 bytes"):
+        calls.check_room()
+    for _ in range(4):
+        first.on_acknowledged(1000)
+    calls.check_room()
+
+
+def test_run_raises_what_the_operation_ended_with(calls: Calls, recorder: Recorder) -> None:
+    class Failing(Recorder):
+        def submit(self, operation: Operation, parts: Sequence[Part]) -> None:
+            operation.fail(KVStoreError("no"))
+
+    failing = Calls(Config(), cast(WorkerThread, Failing()))
+    with pytest.raises(KVStoreError, match="no"):
+        failing.run("barrier", [request()])
+    failing.close()
