@@ -15,7 +15,7 @@ from kvstore.compression.codec import Context, Params
 from kvstore.compression.codecs.balanced import Balanced, columns_of
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.codecs.twobit import LARGEST, LARGEST_HALF, TwoBitParams
-from kvstore.compression.kernels.reference.balanced import LEAST_ROWS
+from kvstore.compression.kernels.reference.balanced import least_live
 from kvstore.compression.kernels.torch.balanced import Piece, Runs, Scaling
 from kvstore.compression.kernels.torch.eden import EdenKernels, Streams
 from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, flattened, joined, upload
@@ -122,7 +122,7 @@ class _LiveRows:
             for piece, n, row in zip(pieces, self.sizes, first_rows, strict=True)
         ]
         self.sent = [i for i, n in enumerate(self.sizes) if n]
-        self.tall = [i for i, piece in enumerate(left) if piece.rows >= LEAST_ROWS]
+        self.tall = [i for i, piece in enumerate(left) if piece.rows >= least_live(pieces[i].rows, piece.columns)]
         self.places = None
         if self.sent:
             sizes = [self.sizes[i] for i in self.sent]

@@ -23,7 +23,7 @@ from msgspec import structs
 from kvstore.compression.codec import Array, Context, Opened, Params, Payload, State, chunk_length
 from kvstore.compression.codecs.eden import Eden, EdenParams
 from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference.balanced import LAST, LEAST_ROWS, live_size, row_count
+from kvstore.compression.kernels.reference.balanced import LAST, least_live, live_size, row_count
 from kvstore.compression.payloads import add_into, payload_error, payload_integer, write_into
 
 SMALL_VECTOR = 8192
@@ -122,7 +122,7 @@ class Balanced(Eden):
 
 def _sizes(rows: int, live: int, columns: int) -> tuple[int, int, int]:
     """Return where the row codes end, where the column codes end, and where EDEN's payload begins."""
-    column_end = 1 + rows + (1 + columns if live >= LEAST_ROWS else 0)
+    column_end = 1 + rows + (1 + columns if live >= least_live(rows, columns) else 0)
     return 1 + rows, column_end, column_end + -column_end % 4
 
 

@@ -11,10 +11,10 @@ from kvstore.compression.kernels.cpu.pointers import float32, intrinsic, jit, re
 from kvstore.compression.kernels.reference.balanced import (
     INVERSES,
     LAST,
-    LEAST_ROWS,
     ONE,
     ROOT_TWO,
     SCALES,
+    least_live,
     live_size,
     row_count,
 )
@@ -66,7 +66,9 @@ def _scales_of(codes: Codes, table: Floats) -> Floats:
 
 
 @jit
-def _balance(x: Floats, rows: int, columns: int, first: int, inverses: Floats, y: Floats) -> tuple[Codes, Codes, int]:
+def _balance(
+    x: Floats, rows: int, least: int, columns: int, first: int, inverses: Floats, y: Floats
+) -> tuple[Codes, Codes, int]:
     mean_squares, live = np.empty(rows), 0
     for r in range(rows):
         start, stop, _ = _row(r, len(x), columns, first)
@@ -77,7 +79,7 @@ def _balance(x: Floats, rows: int, columns: int, first: int, inverses: Floats, y
         live += total > 0
     row_codes = _codes_of(mean_squares)
     row_factors, column_codes = _scales_of(row_codes, inverses), np.empty(0, np.uint8)
-    if live >= LEAST_ROWS:
+    if live >= least:
         column_codes = _codes_of(_column_squares(x, row_factors, columns, first) / live)
         column_factors = _scales_of(column_codes, inverses)
     else:
@@ -135,7 +137,8 @@ def _restore(
 
 def balance(x: Floats, columns: int, first: int) -> tuple[Codes, Codes, Floats]:
     x, y = read(x, np.float32, x.size), np.empty(x.size, np.float32)
-    row_codes, column_codes, size = _balance(x, row_count(x.size, columns, first), columns, first, INVERSES, y)
+    rows = row_count(x.size, columns, first)
+    row_codes, column_codes, size = _balance(x, rows, least_live(rows, columns), columns, first, INVERSES, y)
     return row_codes, column_codes, y[:size]
 
 

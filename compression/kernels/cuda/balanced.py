@@ -11,9 +11,9 @@ from kvstore.compression.codec import Array
 from kvstore.compression.kernels.cuda.device import check, launch
 from kvstore.compression.kernels.reference.balanced import (
     INVERSES,
-    LEAST_ROWS,
     SCALES,
     codes_of,
+    least_live,
     live_size,
     row_count,
     scales_of,
@@ -36,7 +36,7 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
     row_codes = codes_of(sums.sum(axis=1) / lengths)
     live, size = live_size(row_codes, n, columns, first)
     column_codes, row_factors = row_codes[:0], scales_of(row_codes, INVERSES)
-    if live >= LEAST_ROWS:
+    if live >= least_live(rows, columns):
         sums = np.empty_like(sums, shape=(min(_LANES, rows), columns))
         launch("balanced_column_squares", sums.size, x, n, columns, first, rows, len(sums), row_factors, sums)
         column_codes = codes_of(sums.sum(axis=0) / live)

@@ -29,8 +29,19 @@ SCALES = np.array([0, *(math.ldexp(ROOT_TWO if k % 2 else 1, k // 2) for k in ra
 """Zero, then the half powers of two from 2**-126 to 2**126. They and their inverses are normal float32 numbers."""
 INVERSES = np.concatenate([SCALES[:1], SCALES[:0:-1]])
 """The inverse of each scale; zero for zero."""
-LEAST_ROWS = 16
-"""A chunk with fewer live rows has no column scales: they would cost more than half a bit per element."""
+_ENOUGH_ROWS = 16
+"""From this many live rows on, column scales cost at most half a bit per element."""
+_FEW_COLUMNS = 1024
+
+
+def least_live(rows: int, columns: int) -> int:
+    """Return how many of a chunk's rows must be live for it to have column scales.
+
+    Short chunks need fewer, so that a classifier head, or a layer with inactive units, keeps its column scales.
+    """
+    if rows < _ENOUGH_ROWS and columns > _FEW_COLUMNS:
+        return _ENOUGH_ROWS
+    return min(max(rows, _ENOUGH_ROWS), 2 * _ENOUGH_ROWS) // 2
 
 
 def row_count(n: int, columns: int, first: int) -> int:
@@ -54,14 +65,14 @@ def balance(x: Array, columns: int, first: int) -> tuple[Array, Array, Array]:
         x: float32, finite, not empty; not changed.
 
     Returns:
-        The row codes; the column codes, empty with fewer than `LEAST_ROWS` live rows; the live rows' scaled elements.
+        The row codes; the column codes, empty with fewer than `least_live` rows; the live rows' scaled elements.
     """
     row, column = _positions(x, columns, first)
     row_codes = codes_of(np.bincount(row, np.square(x, dtype=np.float64)) / np.bincount(row))
     live = row_codes[1:][row] > 0
     y, column = (x * scales_of(row_codes, INVERSES)[row])[live], column[live]
     rows, _ = live_size(row_codes, x.size, columns, first)
-    if rows < LEAST_ROWS:
+    if rows < least_live(row_codes.size - 1, columns):
         return row_codes, row_codes[:0], y
     column_codes = codes_of(np.bincount(column, np.square(y, dtype=np.float64), columns) / rows)
     return row_codes, column_codes, y * scales_of(column_codes, INVERSES)[column]

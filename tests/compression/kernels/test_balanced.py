@@ -6,7 +6,7 @@ import pytest
 from kvstore.compression.kernels.reference import balanced
 from kvstore.parameters import FLOAT32_MAX
 
-LAYOUTS = [(1, 1, 0), (100, 1, 0), (5, 1000, 998), (700, 10**12, 10**12 - 3), (640, 40, 0), (600, 40, 0), (5000, 33, 7)]
+LAYOUTS = [(1, 1, 0), (100, 1, 0), (5, 1000, 998), (700, 10**12, 10**12 - 3), (640, 40, 0), (280, 40, 0), (5000, 33, 7)]
 """Elements, columns, first column."""
 
 
@@ -25,6 +25,22 @@ def test_scales_are_the_nearest_half_powers_of_two(rng):
     np.testing.assert_allclose(balanced.scales_of(row_codes, balanced.SCALES), rows, rtol=1e-6)
     np.testing.assert_allclose(balanced.scales_of(column_codes, balanced.SCALES), columns, rtol=1e-6)
     np.testing.assert_allclose(y.reshape(19, 30) * columns, by_rows, rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("rows", "live", "columns", "scaled"),
+    [
+        (7, 7, 64, False),
+        (10, 8, 64, True),
+        (15, 15, 1025, False),
+        (16, 8, 1025, True),
+        (99, 15, 8, False),
+        (99, 16, 8, True),
+    ],
+)
+def test_which_chunks_have_column_scales(rows, live, columns, scaled):
+    x = np.repeat(np.arange(rows) < live, columns).astype(np.float32)
+    assert balanced.balance(x, columns, 0)[1].size == (1 + columns if scaled else 0)
 
 
 @pytest.mark.parametrize(("n", "columns", "first"), LAYOUTS)
