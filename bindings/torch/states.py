@@ -110,6 +110,9 @@ class KeptStates:
             _restore(holder, data, f"{name!r} in the checkpoint of round {store.joined_at}")
         elif store.replaces:
             self._restore_replacement(holder, name, label)
+        elif store.joined_at:
+            text = "rank %d resumes at round %d without the state of %s, which its checkpoint does not have"
+            log.warning(text, store.rank, store.joined_at, label)
 
     def _restore_replacement(self, holder: Any, name: str, label: str) -> None:
         """Load the lost worker's last state. Another worker's serves too, unless it may describe that worker's data."""

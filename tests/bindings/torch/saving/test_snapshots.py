@@ -86,6 +86,7 @@ def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
     latest_whole(tmp_path).part(1).unlink()
     first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
     assert first == second and first[0] == 3
+    assert "rank 0 resumes at round 3 without the state of LambdaLR" in caplog.text
 
 
 @pytest.mark.processes
