@@ -103,8 +103,9 @@ def test_counts_every_byte_of_both_workers(trained: Run) -> None:
         == figures["pulled_bytes"]
         == [2 * ROUNDS * raw * epoch for epoch in range(1, EPOCHS + 1)]
     )
+    most = (196 + 8 + 8192 // 4) + (140 + 4 + 2048 // 4) + 4 * (128 + 10)  # two matrices with their scales; the biases
     for transferred in (compressed["pushed_bytes"], compressed["pulled_bytes"]):
-        assert 14 < figures["pushed_bytes"][-1] / transferred[-1] < 16
+        assert 0.9 * most < transferred[-1] / (2 * ROUNDS * EPOCHS) <= most, "less where rows are all zeros"
 
 
 def test_shows_progress_table_and_figure(trained: Run) -> None:
