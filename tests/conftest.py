@@ -46,6 +46,10 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ[PRELOADED] = json.dumps(stack.enter_context(python(Path(folder))))
     if getattr(config.option, "hypothesis_seed", "") is None:
+        from hypothesis import settings
+
+        settings.register_profile("seeded", settings(), derandomize=False)  # its profile for CI would ignore the seed
+        settings.load_profile("seeded")
         config.option.hypothesis_seed = os.environ[SEED]
 
 

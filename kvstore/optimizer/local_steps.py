@@ -261,7 +261,8 @@ class LocalSteps:
             self.kvstore.broadcast(list(new), [named[key] for key in new], out=list(new.values()))
         for fragment in self._fragments:
             fragment.keys = [key for key in fragment.keys if key in kept]
-            for values in (*fragment.sent, fragment.loaded, fragment.gaps, self._loaded):
+            by_key: list[dict[Key, Any]] = [*fragment.sent, fragment.loaded, fragment.gaps, self._loaded]
+            for values in by_key:
                 for key in values.keys() - kept.keys():
                     del values[key]
         for key in new:

@@ -145,9 +145,13 @@ def main(folder):
 
 
 def test_gradients_are_encoded_on_their_device(tmp_path, preloaded):
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[4])}
-    environment.pop("KVSTORE_KERNELS", None)
-    command = [*preloaded, __file__, str(tmp_path)]
+    environment = {name: value for name, value in os.environ.items() if name != "KVSTORE_KERNELS"}
+    program = tmp_path / "program.py"
+    program.write_text(
+        f"import runpy, sys; sys.path.insert(0, {str(Path(__file__).parents[4])!r})\n"
+        f"runpy.run_path({__file__!r}, run_name='__main__')"
+    )
+    command = [*preloaded, str(program), str(tmp_path)]
     ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
