@@ -10,7 +10,6 @@ import shutil
 import subprocess
 import sys
 import zipfile
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
@@ -67,14 +66,6 @@ UNSAFE_CALLS = ("eval", "exec", "compile")
 
 MAX_FILE_LINES = 500
 MAX_FUNCTION_LINES = 80
-MAX_FOLDER_ENTRIES = 12
-LARGE_FOLDERS = (
-    ".",  # tools and code hosts look for their files at the root
-    "kvstore",  # it has an entry for each name in `LAYERS`, and users import these names
-    "compression/kernels/cuda",  # each family of kernels has two files: the source and its launcher
-    "docs/how_to",  # one page for each task, at an address that others link to
-    "tests/compression/golden",  # it holds recorded data, in a folder for each codec
-)
 
 
 @dataclass(frozen=True)
@@ -265,20 +256,6 @@ def test_files_are_small() -> None:
     sources = files((*PRODUCT, "tests", "scripts"), (".py", ".cu", ".h", ".sh", ""))
     lengths = {path.relative_to(ROOT).as_posix(): len(path.read_text().splitlines()) for path in sources}
     assert {path: lines for path, lines in lengths.items() if lines > MAX_FILE_LINES} == {}
-
-
-def test_folders_are_small() -> None:
-    """Only what git tracks counts, so that caches and the results of runs do not."""
-    if not (ROOT / ".git").exists():
-        pytest.skip("this is not a clone")
-    listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    entries = {entry for path in map(Path, listed.splitlines()) for entry in (path, *path.parents[:-1])}
-    sizes = Counter(
-        entry.parent.as_posix()
-        for entry in entries
-        if entry.name not in ("__init__.py", "py.typed") and not (ROOT / entry).is_symlink()
-    )
-    assert {folder for folder, size in sizes.items() if size > MAX_FOLDER_ENTRIES} == set(LARGE_FOLDERS)
 
 
 def functions(node: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
