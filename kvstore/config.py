@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from enum import StrEnum
 from typing import Annotated, TypeAlias
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -57,6 +58,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         join. 0: a failed worker ends the job. Only the scheduler's setting matters.
     interface, node_host: the network interface, or the address, at which other processes reach this one.
     bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
+    gateway_port: the port or port range at which a server accepts parallel connections from distant workers.
+    gateway: `root_uri` and `root_port` are those of a launcher's gateway, which leads to all processes of the job.
+        `gradkv join` sets it.
+    proxy: a proxy through which this process reaches that gateway: socks5://[USER:PASSWORD@]HOST:PORT.
     worker_id, server_id: the rank that this process requests.
     local_rank: a worker's rank on its machine; launchers set it.
     job: the job's name; random by default.
@@ -102,6 +107,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     node_host: str = ""
     bind_host: str = ""
     port: str = ""
+    gateway_port: str = ""
+    gateway: bool = False
+    proxy: str = ""
     worker_id: Annotated[int, msgspec.Meta(ge=0)] | None = None
     server_id: Annotated[int, msgspec.Meta(ge=0)] | None = None
     local_rank: Annotated[int, msgspec.Meta(ge=0)] | None = None
@@ -135,8 +143,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     log: str = "warning"
 
     def __repr__(self) -> str:
-        """All settings but the secret, which must not get into logs."""
-        shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name != "secret")
+        """All settings but the secret and the proxy with its password, which must not get into logs."""
+        hidden = ("secret", "proxy")
+        shown = (f"{name}={getattr(self, name)!r}" for name in self.__struct_fields__ if name not in hidden)
         return f"Config({', '.join(shown)})"
 
     @property
@@ -205,7 +214,7 @@ def _tidied(name: str, value: object) -> object:
     """Normalize the settings that are free text. Paths and the secret are taken as they are."""
     if name == "dashboard" and not (str(value).strip().isdecimal() or read_boolean(value) is None):
         return 0 if read_boolean(value) else "off"
-    if name in ("root_uri", "interface", "node_host", "bind_host", "port", "dashboard", "log"):
+    if name in ("root_uri", "interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "dashboard", "log"):
         return value.strip() if isinstance(value, str) else value
     return value
 
@@ -283,8 +292,21 @@ def _check(config: Config, gossip: bool) -> None:
     port = str(config.dashboard)
     if port not in ("", "off") and not (port.isdecimal() and int(port) < 1 << 16):
         raise refused("dashboard", "a port from 0 to 65535, or off")
+    if config.proxy and not _is_proxy(config.proxy):
+        shown = config.proxy.rpartition("@")[2]  # without the password
+        raise wrong_parameter(
+            ENVIRONMENT["proxy"], "proxy", shown, "socks5://HOST:PORT or socks5://USER:PASSWORD@HOST:PORT"
+        )
     if config.dead_after < 2 * config.heartbeat:
         raise refused("dead_after", f"at least twice KVSTORE_HEARTBEAT, {2 * config.heartbeat}")
+
+
+def _is_proxy(text: str) -> bool:
+    try:
+        url = urlsplit(text)
+        return url.scheme in ("socks5", "socks5h") and bool(url.hostname and url.port)
+    except ValueError:
+        return False
 
 
 class StderrUntilConfigured(logging.StreamHandler):  # type: ignore[type-arg]  # generic for type checkers only

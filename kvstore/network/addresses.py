@@ -3,6 +3,10 @@
 Endpoints are 'tcp://HOST:PORT' (IPv6 in brackets; where to bind also port '0' or a range '9000-9010') and 'ipc://PATH'.
 A server may advertise both: 'tcp://10.0.0.2:4711|ipc:///tmp/kvstore-x/socket#FINGERPRINT', where the fingerprint names
 the host, network namespace and user for which the path is good.
+
+'gateway://HOST:PORT/NAME' is reached through a tunnel to the gateway at HOST:PORT. A server offers its own gateway in
+this form, for workers whose link turns out to be far. A server that only its launcher's gateway leads to offers
+'gateway:///NAME': that gateway is wherever the worker found the scheduler.
 """
 
 from __future__ import annotations
@@ -11,17 +15,21 @@ import contextlib
 import functools
 import ipaddress
 import os
+import re
 import socket
 import struct
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvstore.config import Config, TransportName
+from kvstore.config import ENVIRONMENT, Config, TransportName
 from kvstore.errors import AddressError
 from kvstore.parameters import wrong_parameter
 from kvstore.terms import Role
 
 IPC_ANYWHERE = "ipc://*"  # bind to a socket in a fresh folder of mode 0700
+GATEWAY = "gateway://"
+SCHEDULER_ROUTE, SERVER_ROUTE = "scheduler", "server"
+"""The names of the scheduler at a launcher's gateway, and of a server at its own."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _NETWORK_NAMESPACE = Path("/proc/self/ns/net")
 _ANY_PORT = 9  # where to aim a socket that never sends
@@ -53,14 +61,23 @@ def bind_endpoints(config: Config) -> list[str]:
     return endpoints
 
 
-def advertise(config: Config, bound: Sequence[str]) -> str:
-    """Return what a server tells the others about the endpoints it is bound to; never 0.0.0.0 or port 0."""
-    return "|".join(
-        join_tcp(advertised_host(config), split_tcp(endpoint)[1])
-        if endpoint.startswith("tcp://")
-        else f"{endpoint}#{host_fingerprint()}"
-        for endpoint in bound
-    )
+def advertise(config: Config, bound: Sequence[str], gateway_port: int = 0) -> str:
+    """Return what a server tells the others about the endpoints it is bound to; never 0.0.0.0 or port 0.
+
+    `gateway_port`: where its own gateway listens, if it has one.
+    """
+    offers = []
+    for endpoint in bound:
+        if not endpoint.startswith("tcp://"):
+            offers.append(f"{endpoint}#{host_fingerprint()}")
+            continue
+        host, port = split_tcp(endpoint)
+        offers.append(join_tcp(advertised_host(config), port))
+        if gateway_port:
+            offers.append(join_gateway(advertised_host(config), gateway_port, SERVER_ROUTE))
+        elif config.role is Role.SERVER and config.remote_workers and is_loopback(host):
+            offers.append(f"{GATEWAY}/{port}")
+    return "|".join(offers)
 
 
 def advertised_host(config: Config) -> str:
@@ -121,20 +138,26 @@ def scheduler_host(config: Config) -> str:
 
 def scheduler_endpoint(config: Config) -> str:
     """Return the endpoint workers, servers and tools connect to. Raises AddressError as `scheduler_host`."""
+    if config.gateway:
+        return join_gateway(config.root_uri, config.root_port, SCHEDULER_ROUTE)
     return join_tcp(scheduler_host(config), str(config.root_port))
 
 
 def choose_endpoint(advertised: str, config: Config) -> str:
-    """Return the one endpoint to connect to: ipc where its path is good, else tcp; the host is numeric.
+    """Return the one endpoint to connect to: ipc where its path is good, else tcp with a numeric host, or a gateway.
 
     Raises AddressError: the host does not resolve, or only ipc is offered or allowed and its path is not good here.
     """
-    offers = {offer.partition("://")[0]: offer for offer in advertised.split("|")}
-    tcp, ipc = offers.get("tcp"), offers.get("ipc")
+    offers = _offers(advertised)
+    tcp, ipc, gateway = offers.get("tcp"), offers.get("ipc"), offers.get("gateway", "")
     if ipc and (tcp is None or config.transport is not TransportName.TCP):
         path, _, fingerprint = ipc.removeprefix("ipc://").partition("#")
         if fingerprint in ("", host_fingerprint()) and Path(path).exists():
             return f"ipc://{path}"
+    if gateway.startswith(f"{GATEWAY}/") and (config.gateway or not is_loopback(config.root_uri)):
+        return join_gateway(config.root_uri, config.root_port, gateway.rpartition("/")[2])
+    if gateway and tcp is None:
+        return gateway
     if tcp is None or (ipc and config.transport is TransportName.IPC):
         raise AddressError(
             f"{advertised!r} cannot be reached by ipc: it is on another host, is in another network namespace, or "
@@ -143,6 +166,16 @@ def choose_endpoint(advertised: str, config: Config) -> str:
         )  # fmt: skip
     host, port = split_tcp(tcp)
     return join_tcp(resolve(host, config.role), port)
+
+
+def own_gateway(advertised: str) -> str:
+    """Return the endpoint of a server's own gateway; '' if it offers none."""
+    gateway = _offers(advertised).get("gateway", "")
+    return "" if gateway.startswith(f"{GATEWAY}/") else gateway
+
+
+def _offers(advertised: str) -> dict[str, str]:
+    return {offer.partition("://")[0]: offer for offer in advertised.split("|")}
 
 
 def is_on_this_machine(advertised: str) -> bool:
@@ -194,7 +227,20 @@ def split_tcp(endpoint: str) -> tuple[str, str]:
     return _bare(host), port
 
 
-def parse_ports(text: str) -> range:
+def join_gateway(host: str, port: int | str, name: str) -> str:
+    """('::1', 80, 'server') -> 'gateway://[::1]:80/server'."""
+    return f"{GATEWAY}{join_tcp(host, str(port)).removeprefix('tcp://')}/{name}"
+
+
+def split_gateway(endpoint: str) -> tuple[tuple[str, int], str]:
+    """'gateway://[::1]:80/server' -> (('::1', 80), 'server'). Raises AddressError if it has not that form."""
+    found = re.fullmatch(rf"{GATEWAY}(.+):([0-9]{{1,5}})/([\w.-]{{1,64}})", endpoint, re.ASCII)
+    if found is None or int(found[2]) > 65535:
+        raise AddressError(f"{endpoint!r} is not of the form {GATEWAY}HOST:PORT/NAME", address=endpoint)
+    return (_bare(found[1]), int(found[2])), found[3]
+
+
+def parse_ports(text: str, setting: str = "port") -> range:
     """'9000' -> range(9000, 9001), '9000-9010' -> range(9000, 9011).
 
     Raises ParameterError: anything else, or a port above 65535.
@@ -204,7 +250,7 @@ def parse_ports(text: str) -> range:
     numeric = first.isdecimal() and last.isdecimal() and first.isascii() and last.isascii()
     if not numeric or int(last) > 65535 or int(first) > int(last) or (dash and int(first) == 0):
         allowed = "a port like 9000, a range like 9000-9010, or 0 for any"
-        raise wrong_parameter("KVSTORE_PORT", "port", text, allowed)
+        raise wrong_parameter(ENVIRONMENT[setting], setting, text, allowed)
     return range(int(first), int(last) + 1)
 
 

@@ -31,7 +31,7 @@ from kvstore.terms import (
     WorkerRequest,
 )
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 
 # --- membership: any process <-> scheduler ------------------------------------------------------------------------
 
