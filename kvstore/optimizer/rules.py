@@ -156,6 +156,7 @@ class Diloco(MomentumRule[DilocoParams]):
 
     Params = DilocoParams
     mean = True
+    pull_feedback = False
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         number = value.dtype.type

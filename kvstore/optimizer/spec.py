@@ -89,6 +89,8 @@ class Optimizer(ABC, Generic[P]):
     """Whether the rule needs whole arrays, for example to compute norms. Each key is then stored on a single server."""
     mean: ClassVar[bool] = False
     """Whether the rule receives the mean over the workers that contributed to a round, even if the store sums."""
+    pull_feedback: ClassVar[bool] = True
+    """Whether the compression error of pulls is sent later. False for pseudo-gradients, which correct it."""
 
     def __init__(self, params: P, spec: OptimizerSpec) -> None:
         self.params = params

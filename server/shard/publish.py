@@ -9,6 +9,11 @@ made for all of them:
 What q leaves out is sent later. With an optimizer it is the distance to `chunk.master`, the optimizer's own value. Sums
 have no value but the one that workers hold, so the rest is kept as `chunk.unsent` and joins the next sum, however that
 travels: DoubleSqueeze (Tang et al. 2019, arXiv:1905.05957). A codec without `pull_feedback` keeps none.
+
+An optimizer without `pull_feedback`, such as the outer optimizer of local steps, continues from `value` instead. Local
+steps start at `value`, so they correct its compression error, and the next pseudo-gradient contains that correction.
+Error feedback would apply it a second time. Outer momentum amplifies the excess, and the larger step has a larger
+compression error in turn.
 """
 
 from __future__ import annotations
@@ -52,10 +57,11 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
 
 
 @np.errstate(all="ignore")  # what is not finite travels raw
-def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) -> None:
+def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True) -> None:
     """Give the chunk its next value. It travels raw if there is no codec, or if the codec cannot make it smaller.
 
     `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
+    `feedback` is the optimizer's `pull_feedback`.
     """
     if is_sum and chunk.unsent is not None:
         master = master + chunk.unsent
@@ -64,7 +70,8 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) 
         chunk.set_value(master)
         return
     value = master if is_sum else chunk.value_to_change()
-    difference = master if is_sum else LazyDifference(master, value)
+    target = master if feedback else master.astype(chunk.dtype, copy=False)
+    difference = master if is_sum else LazyDifference(target.astype(master.dtype, copy=False), value)
     context = Context(
         key=chunk.key, n=master.size, chunk=chunk.index, offset=chunk.start, rank=JOINT, round=chunk.step,
         seed=codec.params.seed, dtype=chunk.dtype, shape=stored.shape,
@@ -77,12 +84,26 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool) 
     encoded = Difference(codec.params.type, dict(payload.meta), memoryview(payload.data), base)
     if not is_sum:
         add_difference(value, codec, payload, context)
-        chunk.advance(master, value, encoded)
+        chunk.advance(master if feedback else _restarted(master, target, value), value, encoded)
     elif codec.pull_feedback:
         value = _decoded(codec, payload, context)
         chunk.set_value(value.astype(master.dtype, copy=False), value, encoded, unsent=master - value)
     else:
         chunk.defer_value(encoded, partial(_decoded, codec, payload, context))
+
+
+def _restarted(master: Array, rounded: Array, value: Array) -> Array:
+    """Return the master weights without the compression error, which is `value - rounded`.
+
+    A half-precision key keeps its rounding remainder, so that updates below its precision still add up. The result
+    always rounds to `value`, so an element that the optimizer does not change has no difference to send.
+    """
+    if value.dtype == master.dtype:
+        return value
+    wide = value.astype(master.dtype)
+    kept = master - rounded.astype(master.dtype)
+    kept += wide
+    return np.where(kept.astype(value.dtype) == value, kept, wide)
 
 
 def _decoded(codec: Codec, payload: Payload, context: Context) -> Array:

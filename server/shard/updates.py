@@ -357,7 +357,7 @@ class Updates:
             if together:
                 stored.state = state
             for part in chunks:
-                publish(stored, part, new[part.span] if together else new, is_sum=False)
+                publish(stored, part, new[part.span] if together else new, is_sum=False, feedback=rule.pull_feedback)
                 part.state = {name: array[part.span] for name, array in state.items()} if together else state
         except Exception as error:  # user-defined optimizers run here: report whatever they raise to the workers
             return _optimizer_failed(stored, error)
