@@ -130,14 +130,12 @@ class Edits:
         """Return the parameters that some `torch.optim.Optimizer` steps. The others' changes may be manual updates."""
         return [name for name in self._parameters.tensors if name in self._tracks and self._tracks[name].steps]
 
-    def end_window(self) -> list[str]:
-        """Begin the next window of steps. Return the parameters that no optimizer moved in this one."""
+    def end_window(self) -> None:
+        """Begin the next window of steps."""
         self._resumed = {}
         self._tracks = {name: track for name, track in self._tracks.items() if name in self._parameters.tensors}
-        sizes = norms([track.window for track in self._tracks.values()])
         for track in self._tracks.values():
             track.last_window, track.window = track.window, torch.zeros_like(track.window)
-        return [name for name, size in zip(self._tracks, sizes, strict=True) if not size]
 
     def before_step(self, optimizer: torch.optim.Optimizer, names: Sequence[str]) -> None:
         self.strangers = self._parameters.strangers(optimizer)

@@ -50,8 +50,6 @@ class Worker:
         _KEYS.setdefault(store, set()).update(parameters.tensors)
         self._kept_states = KeptStates(keys, parameters, replicated=False)
         self._just_resumed = self._has_loaded = bool(store.joined_at)
-        self._pinned: set[str] = set()
-        """Parameters that were frozen later, and whose outer momentum is cleared."""
         self._warned = False
         self._counters: dict[str, Any] | None = None
         """The store's, until the next exchange; they take too long to compute in every step."""
@@ -106,7 +104,7 @@ class Worker:
         self._local.step(self._tensors())
         self._edits.accept(self._parameters.tensors)
         if self.steps % self._local.every == 0:
-            self._pin_frozen(self._edits.end_window())
+            self._edits.end_window()
             self._kept_states.round_ended()
         return [*self._parameters.tensors, *changed]
 
@@ -232,6 +230,7 @@ class Worker:
     def _before_round(self) -> list[str]:
         self._counters = None
         self.jumps()
+        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
         return self._reconcile_fixed({})
 
     def _share_buffers(self) -> list[str]:
@@ -254,14 +253,6 @@ class Worker:
         reconcile(self.kvstore, changed)
         self._frozen_edits.accept(changed)
         return list(changed)
-
-    def _pin_frozen(self, unmoved: list[str]) -> None:
-        """Stop the outer momentum from moving parameters that have been frozen for a whole round."""
-        tensors = self._parameters.tensors
-        frozen = {name: as_stored(tensors[name]) for name in unmoved if not tensors[name].requires_grad}
-        if new := {name: tensor for name, tensor in frozen.items() if name not in self._pinned}:
-            self._local.set_weights(new)
-        self._pinned = set(frozen)
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: as_stored(tensor) for name, tensor in self._parameters.tensors.items()}

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Annotated, Any, cast
 from weakref import WeakKeyDictionary
@@ -133,6 +133,8 @@ class LocalSteps:
         self.steps = 0
         """Steps that the training has behind it. A worker in the place of a lost one, and a job that was resumed,
         do not begin at 0: so train `while local.steps < total`."""
+        self.frozen: Container[Key] = ()
+        """The names of arrays that are no longer trained. The outer momentum does not move them."""
         kv.set_optimizer(outer)
         if outer is DEFAULT:  # a resumed job keeps the settings it began with, whatever the default was then
             kv._restore_optimizer_settings()
@@ -378,6 +380,7 @@ class LocalSteps:
         sizes = {key: change.norm for key, change in zip(values, progress, strict=True)}
         fragment.warnings.round(math.hypot(*sizes.values()), self.steps)
         fragment.loaded = {key: self._loaded.pop(key) for key in fragment.keys if key in self._loaded}
+        fragment.pin({key for key, size in sizes.items() if not size and key in self.frozen}, self._common)
         leads = self.kvstore.rank == self.kvstore.workers[0]
         fragment.gaps = {
             key: max(distance(array, self._common[key]) / 2, 4 * sizes[key])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from kvstore.errors import KVStoreError, NonFiniteError
@@ -28,6 +29,14 @@ class Fragment:
     """How far the result may be from each of them if rank 0 loaded the same."""
     borrowed: bool = False
     """Whether the last of `sent` is the worker's own memory, because it waits for the result in the same call."""
+    pinned: set[Key] = field(default_factory=set)
+    """Frozen keys that had nothing to send in the last round. Their outer momentum is cleared."""
+
+    def pin(self, idle: set[Key], common: Mapping[Key, NDArray]) -> None:
+        """Clear the outer momentum of frozen keys that have nothing to send, by loading their global weights once."""
+        if not self.sent:  # otherwise the last result is missing, and `common` is out of date
+            self.loaded |= {key: common[key].copy() for key in sorted(idle - self.pinned - self.loaded.keys(), key=str)}
+            self.pinned = idle
 
     def keep_sent(self) -> None:
         """Copy borrowed values that are still needed, before training changes them."""

@@ -1,0 +1,75 @@
+"""Layers that are frozen during training: neither the outer momentum nor compression moves them."""
+
+from __future__ import annotations
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from tests.bindings.torch.saving.test_edits import RATE, model  # noqa: E402
+
+EVERY = 4
+
+
+class Run:
+    def __init__(self, store, dtype=torch.float32, **settings):
+        self.net, self.rank, self.dtype = model().to(dtype), store.rank, dtype
+        self.local = LocalSteps(self.net, EVERY, store, **{"outer_momentum": 0.9, **settings})
+        self.optimizer = torch.optim.SGD(self.net.parameters(), RATE)
+
+    def train(self, steps):
+        """Return the weights of the layer that the tests freeze, and of the next."""
+        for _ in range(steps):
+            generator = torch.Generator().manual_seed(self.local.steps + 1000 * self.rank)
+            inputs = torch.randn(8, 5, generator=generator).to(self.dtype)
+            self.net.zero_grad()
+            (self.net(inputs) - inputs.sum(1, keepdim=True).sin()).square().mean().backward()
+            self.optimizer.step()
+            self.local.step()
+        return [torch.nn.utils.parameters_to_vector(self.net[place].parameters()).detach() for place in (2, 3)]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("settings", [{}, {"compression_params": None}, {"outer_momentum": 0}, {"delay": 1}])
+def test_a_layer_frozen_at_the_end_of_a_round_keeps_its_weights(make_job, dtype, settings):
+    def train(store):
+        run, assigned, set_value = Run(store, dtype, **settings), [], store.set_value
+        store.set_value = lambda keys, *args, **options: (assigned.append(keys), set_value(keys, *args, **options))
+        run.train(3 * EVERY)
+        run.net[2].requires_grad_(False)
+        frozen, trained = run.train(settings.get("delay", 0))
+        for _ in range(3 * EVERY):
+            assert torch.equal(run.train(1)[0], frozen)
+        assert not torch.equal(run.train(0)[1], trained)
+        return assigned
+
+    assert make_job(2, 1).parallel(train) == [[["2.bias", "2.weight"]], []], "it is sent uncompressed only once"
+
+
+def test_the_last_shorter_round_does_not_move_it(make_job):
+    def train(store):
+        run = Run(store)
+        frozen, _ = run.train(2 * EVERY)
+        run.net[2].requires_grad_(False)
+        run.train(1)
+        run.local.finish()
+        assert torch.equal(run.train(0)[0], frozen)
+
+    make_job(2, 1).parallel(train)
+
+
+@pytest.mark.parametrize("settings", [{}, {"fragments": 2, "delay": 1}])
+def test_progress_before_freezing_is_averaged_once(make_job, settings):
+    def train(store):
+        run = Run(store, **settings)
+        for _ in range(2):  # it is unfrozen and frozen again
+            run.net[2].requires_grad_(True)
+            own, _ = run.train(2 * EVERY - 1)
+            run.net[2].requires_grad_(False)
+            averaged, _ = run.train(EVERY + 1)
+            assert not torch.equal(averaged, own)
+            assert torch.equal(run.train(2 * EVERY)[0], averaged)
+        return averaged
+
+    assert torch.equal(*make_job(2, 1).parallel(train))
