@@ -53,6 +53,7 @@ from kvstore.terms import Role
 
 LEAVE_SEQUENCE = 0  # other requests of a process are numbered from 1
 LONGEST_PAUSE = 8  # heartbeats between two attempts to return, at most
+RECONNECTING = 4.0  # seconds from the end of an outage until a remote worker's connection carries messages again
 
 
 class MemberState(StrEnum):
@@ -69,6 +70,16 @@ JOINING, ACTIVE, LEAVING, LEFT, FAILED = MemberState
 
 Event: TypeAlias = Start | Gone | KVStoreError
 """Start: this process is in the job, perhaps again. Gone: another one is out. KVStoreError: this one is, for good."""
+
+
+def silence_limit(config: Config) -> float:
+    """Return the seconds without a heartbeat after which a process counts as dead.
+
+    A job with remote workers survives every outage shorter than `dead_after`. The silence is longer than the outage:
+    the last heartbeat was sent before it, and the next one has to wait for a new connection.
+    """
+    is_remote = config.remote_workers > 0 or config.gateway
+    return config.dead_after + (3 * config.heartbeat + RECONNECTING if is_remote else 0.0)
 
 
 def others_may_come(gone: Collection[Gone]) -> bool:
@@ -211,7 +222,7 @@ class Member:
         self._ticked = now
         if self.state in (LEFT, FAILED):
             return []
-        if self._answered and self._silence > self.config.dead_after:
+        if self._answered and self._silence > silence_limit(self.config):
             self._lose_scheduler()
         elif self.state is JOINING and self.rank is None and now >= self._began + self._patience:
             self.drop_out(self._join_error())
@@ -310,7 +321,7 @@ class Member:
         if not isinstance(error, PeerLostError) or self.rank is None:
             return False
         # Once the scheduler counts as lost, a new one has `timeout` seconds to take its place.
-        awaited = self._silence <= self.config.dead_after + self.config.timeout
+        awaited = self._silence <= silence_limit(self.config) + self.config.timeout
         return self.returns or (self.min_workers > 0 and error.role == Role.SCHEDULER and awaited)
 
     def drop_out(self, error: KVStoreError) -> None:

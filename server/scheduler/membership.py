@@ -31,7 +31,7 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.machines.machine import Action, Send
-from kvstore.machines.member import others_may_come
+from kvstore.machines.member import others_may_come, silence_limit
 from kvstore.network import messages
 from kvstore.network.messages import Agree, Barrier, Beat, Exited, Gone, Leave, Message, Register
 from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
@@ -149,7 +149,7 @@ class Membership:
         hears_nobody = self.started and all(now - process.last_heard > dead_after / 2 for process in self.live)
         if hears_nobody and self.config.min_workers and self.config.num_servers:
             self._cut_off_at = now
-        return self.absence if now - self._cut_off_at < dead_after / 2 else dead_after
+        return self.absence if now - self._cut_off_at < dead_after / 2 else silence_limit(self.config)
 
     def abandon(self, reason: str) -> list[Action]:
         """Tell everybody that the scheduler ends before the job does; else they would learn it after `dead_after`."""
@@ -407,7 +407,7 @@ class Membership:
     @property
     def absence(self) -> float:
         """Seconds for which the job waits for the last ones to come back."""
-        return self.config.dead_after + self.config.timeout
+        return silence_limit(self.config) + self.config.timeout
 
     def _may_return(self) -> list[Process]:
         """Return the lost processes that nobody saw end."""

@@ -13,7 +13,8 @@ dies is *lost*. The scheduler learns of a death from a launcher, which saw the p
 by itself. For that, two things must come together: the process was silent for longer than `dead_after`, and no message
 can be sent to it. Silence alone proves nothing, since code that holds the GIL keeps a process from beating,
 while ZeroMQ's own threads keep its connection up. A broken connection alone proves nothing either, since networks come
-back. So a silent process gets a `Probe`, whose only purpose is to find out whether it can be sent.
+back. So a silent process gets a `Probe`, whose only purpose is to find out whether it can be sent. A job with remote
+workers adds time for reconnecting to `dead_after`: see `member.silence_limit`.
 
 What follows from a loss is the only thing in which kinds of jobs differ, and `Policy` says it. Servers hold the only
 copy of what they store, and a worker's part of a sum cannot come from anybody else, so in a job with servers a loss is
