@@ -234,6 +234,10 @@ class Codec(ABC):
             out.fill(0)
             self.add_all(opened, out)
 
+    def sent_indices(self, opened: Opened) -> Array | None:
+        """Return the distinct indices at which this push counts in an outer optimizer's mean; None for all elements."""
+        return None
+
     def share_sent(self, payload: Payload, ctx: Context) -> float:
         """The fraction of elements that this payload sends as nonzero, possibly estimated.
 

@@ -3,6 +3,7 @@
 With e the residual and d what a worker has learnt: e = decay * e + d; send q = Q(top(e)); e = e - q. The residual takes
 the place of momentum, so the servers' optimizer must have none. `top` chooses within blocks of 4096 elements. Q keeps
 the sign and whether the magnitude is above the mean of all that are sent; each of the two groups decodes to its mean.
+The outer optimizer averages each element over the workers that sent it, as the authors' code does.
 
 Bytes: the two magnitudes as float32; two bits for each element, highest first: negative, large; then the indices as in
 `sparse`. Meta: count.
@@ -74,6 +75,9 @@ class SparseLoco(Codec):
 
     def add(self, opened: Opened, out: Array) -> None:
         add_into(out, scatter_add, *opened)
+
+    def sent_indices(self, opened: Opened) -> Array:
+        return opened[1]
 
 
 def _value_bytes(count: int) -> int:

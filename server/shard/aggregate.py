@@ -71,6 +71,8 @@ class Aggregate:
         """The sum is memory of our own, which may be written."""
         self._next = 0
         """The first rank whose push is not in the sum."""
+        self._sent_indices: list[Array] = []
+        """Those of each push that counts for only some elements."""
 
     @property
     def settled(self) -> set[int]:
@@ -89,7 +91,10 @@ class Aggregate:
             PayloadError: the bytes break the codec's format; nothing changed.
         """
         codec, payload, context, _ = push
-        self._held[context.rank] = Encoded(codec, payload, context, codec.open(payload, context))
+        opened = codec.open(payload, context)
+        self._held[context.rank] = Encoded(codec, payload, context, opened)
+        if (indices := codec.sent_indices(opened)) is not None:
+            self._sent_indices.append(indices)
         self.ranks.add(push.context.rank)
         ready: list[Encoded] = []
         while (held := self._held.get(self._next + len(ready))) and not (held.codec.linear or held.codec.accumulates):
@@ -120,6 +125,15 @@ class Aggregate:
         if writable:
             self._make_writable()
         return self._sum
+
+    def senders(self) -> int | Array:
+        """After `finish`, return how many workers sent each element, at least 1; one number if all sent everything."""
+        if not self._sent_indices:
+            return len(self.ranks)
+        assert self._sum is not None
+        counts = np.bincount(np.concatenate(self._sent_indices), minlength=self._sum.size)
+        counts += len(self.ranks) - len(self._sent_indices)
+        return np.maximum(counts, 1, out=counts)
 
     @cached_property
     def shared_sum(self) -> Array:

@@ -312,7 +312,9 @@ class Updates:
         else:
             rule = self._rule(stored)
             open_round.total = total = open_round.finish(rule is not None or stored.average)
-            if whose == JOINT and (stored.average or (rule is not None and rule.mean)):
+            if whose == JOINT and rule is not None and rule.mean:
+                open_round.total = _divided(total, open_round.senders())
+            elif whose == JOINT and stored.average:
                 open_round.total = _divided(total, len(open_round.ranks))
             elif whose == JOINT and stored.extrapolated and len(open_round.ranks) < self.workers.count:
                 factor = self.workers.count / len(open_round.ranks)
@@ -388,7 +390,7 @@ def _all_chunks(stored: StoredKey, entry: PushEntry, rank: int) -> list[StoredCh
     return chunks
 
 
-def _divided(total: Array, count: int) -> Array:
+def _divided(total: Array, count: int | Array) -> Array:
     """Return total / count, rounded down for integers. Booleans, whose sum is a logical or, stay as they are."""
     if total.dtype.kind == "f":
         np.divide(total, total.dtype.type(count), out=total)
