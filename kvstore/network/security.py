@@ -22,18 +22,9 @@ import zmq.utils.z85
 
 from kvstore.config import Config, Throttle
 from kvstore.errors import ConfigError
-from kvstore.network.addresses import choose_endpoint, is_loopback, split_tcp
-from kvstore.network.connections import (
-    HAS_TCP_INFO,
-    Socket,
-    connection_of,
-    cut,
-    read_event,
-    received_bytes,
-    share_link,
-    stillness,
-    watch,
-)
+from kvstore.network.addresses import GATEWAY, choose_endpoint, is_loopback, split_tcp
+from kvstore.network.connections import Socket, read_event, watch
+from kvstore.network.tcp import HAS_TCP_INFO, connection_of, cut, tcp_info, tune
 
 FILE = "secret"
 _SIZE = 32
@@ -151,9 +142,12 @@ def why_refused(endpoint: str, config: Config, seconds: float = 1.0) -> tuple[st
     """Return why the process at an advertised endpoint does not let us in, and what to do; None if it does.
 
     A refusal shows only as a closed connection. A proxy whose scheduler is not up yet looks the same, so retry later.
-    Also None if nobody is there within `seconds`. Raises AddressError as `choose_endpoint`.
+    Also None if nobody is there within `seconds`, and behind a gateway, whose refusal the link's status gives.
+    Raises AddressError as `choose_endpoint`.
     """
     chosen = choose_endpoint(endpoint, config)
+    if chosen.startswith(GATEWAY):
+        return None
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.IPV6, "[" in chosen)
@@ -182,8 +176,8 @@ class Visitors:
         """`patience`, `longest_message`: see `inspect`."""
         self.monitor = watch(socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _REFUSED | _ADMITTED)
         """To be polled: when it can be read, call `read`."""
-        self.complete: set[int] = set()
-        """Connections, by descriptor, of which a message has come since `inspect` last asked."""
+        self._complete: set[int] = set()  # connections of which a message has come since `inspect` last asked
+        self._nodes: dict[int, str] = {}
         self._patience = patience
         self._most = longest_message + ROOM
         self._read_until: dict[int, int] = {}  # how much had arrived by the last message that was complete
@@ -203,9 +197,10 @@ class Visitors:
             event, descriptor, endpoint = read_event(self.monitor)
             if event == zmq.EVENT_ACCEPTED:
                 self._accept(descriptor)
-                share_link(descriptor)
+                tune(descriptor)
             elif event == zmq.EVENT_DISCONNECTED:
                 self._unproven.pop(descriptor, None)
+                self._nodes.pop(descriptor, None)
                 peer = self._peers.pop(descriptor, None)
                 if self._failed:
                     self._refusals.log(
@@ -220,28 +215,39 @@ class Visitors:
                 self._unproven.popitem()
         self._cut_crowd()
 
-    def inspect(self, all_read: bool) -> None:
+    def received(self, descriptor: int, node: str) -> None:
+        """Note a complete message."""
+        self._complete.add(descriptor)
+        self._nodes[descriptor] = node
+
+    def inspect(self, all_read: bool) -> list[str]:
         """End three kinds of TCP connections. A process of the job connects again, and repeats what it asked.
 
         The peer has taken nothing for `patience` seconds although data wait for it. The system ends such a connection
         itself (TCP_MAXRT), but not while the peer goes on sending. A peer that is only slow takes some now and then.
 
         The peer has sent nothing for half of `patience`. ZeroMQ's own thread beats in every process of the job, so that
-        process is stopped or out of reach. HEARTBEAT_TTL does not tell, since ZeroMQ forgets it with the next message.
+        process is stopped or out of reach.
 
         The peer's message is longer than `longest_message` and has not ended. ZeroMQ would store all of it, since it
         limits frames only. This can be told only when every complete message has been read, which `all_read` says.
+
+        Returns the nodes that need a heartbeat: their own are stuck behind a slowly arriving message, and get no reply.
         """
         if (now := time.monotonic()) < self._next_look or not HAS_TCP_INFO:
-            return
+            return []
+        unanswered = []
         self._next_look = now + min(INSPECT_EVERY, self._patience / 8)
         for descriptor, peer in self._peers.items():
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 if connection.getpeername() != peer:
                     continue
-                idle, silent = stillness(connection)
-                is_endless = all_read and self._is_endless(descriptor, received_bytes(connection))
-                if idle <= self._patience and silent <= self._patience / 2 and not is_endless:
+                info = tcp_info(connection)
+                idle = info.since_sent if info.unsent_bytes else 0.0
+                is_endless = all_read and self._is_endless(descriptor, info.received_bytes)
+                if idle <= self._patience and info.since_received <= self._patience / 2 and not is_endless:
+                    if info.since_sent - info.since_received > self._patience / 8 and not info.unsent_bytes:
+                        unanswered.append(descriptor)
                     continue
                 cut(connection)
                 self._peers[descriptor] = None  # ZeroMQ may keep a replaced connection open: cut it only once
@@ -251,10 +257,11 @@ class Visitors:
                     _log.warning(
                         "closed the connection from %s: it is not reading the data that it requested", _name(peer)
                     )
+        return [self._nodes[descriptor] for descriptor in unanswered if descriptor in self._nodes]
 
     def _is_endless(self, descriptor: int, received: int) -> bool:
-        if descriptor in self.complete:
-            self.complete.remove(descriptor)
+        if descriptor in self._complete:
+            self._complete.remove(descriptor)
             self._read_until[descriptor] = received
         return received - self._read_until[descriptor] > self._most
 

@@ -78,7 +78,7 @@ class SharedTransport(WrappingTransport):
     def connect(self, name: str, endpoint: str) -> None:
         """Connect; ask to share memory if that connection does not leave the host."""
         chosen = choose_endpoint(endpoint, self._config)
-        self._inner.connect(name, chosen)
+        self._inner.connect(name, endpoint)
         self._on_host.discard(name)
         if chosen.startswith("ipc://"):
             self._on_host.add(name)

@@ -23,12 +23,20 @@ import zmq.utils.garbage  # imported early so that its exit handler, which frees
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError
-from kvstore.network.addresses import IPC_ANYWHERE, choose_endpoint, join_tcp, parse_ports, split_tcp
-from kvstore.network.connections import read_event, share_link, watch
+from kvstore.network.addresses import IPC_ANYWHERE, join_tcp, parse_ports, split_tcp
+from kvstore.network.connections import read_event, watch
+from kvstore.network.links import Links
 from kvstore.network.security import Visitors, admit, identify, secret_for
+from kvstore.network.tcp import HAS_TCP_INFO
+from kvstore.network.tunnel import LinkStatus
 from kvstore.terms import Frame
 
 _COPY_BELOW = 144 << 10
+HEARTBEAT = b"\0gradkv heartbeat"
+"""A message of the transport itself. A dealer begins with it, so that the listener can answer while a long message is
+still arriving; see `Visitors.inspect`."""
+_LINK_EVENTS = zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
+_MAX_SOCKETS = 16384  # each outgoing connection takes three, with its monitor
 _BATCH = 16
 """The most messages that one `receive` takes from a socket, so that the other sockets get their turn."""
 _RECONNECT_MS, _RECONNECT_MAX_MS = 20, 1000
@@ -49,14 +57,14 @@ _NOBLOCK, _MORE, _NOBLOCK_MORE = int(zmq.NOBLOCK), int(zmq.RCVMORE), int(zmq.NOB
 
 
 class ZmqTransport:
-    """See `transport.Transport`. Settings read: limits, heartbeat, dead_after, transport, secret, insecure.
+    """See `transport.Transport`. Settings read: limits, heartbeat, dead_after, transport, secret, insecure, proxy.
 
     A node id is 16 hex digits, the identity on the wire is the 8 bytes they stand for; the address of a foreign peer
     is its identity in hex too, so no peer can pass for a name given to `connect`.
     """
 
     def __init__(self, config: Config, node: str = "", watch: bool = False, longest_frame: int = 0) -> None:
-        """`watch`: monitor outgoing connections, for `broken` and `share_link`; each then takes two more sockets.
+        """`watch`: report outgoing connections that are `broken`, and move far ones to a tunnel (see `links`).
         `longest_frame`: bytes beyond which a frame ends its connection; 0: as the settings' limits say."""
         self.node = node or f"{1 + secrets.randbelow(255):02x}{secrets.token_hex(7)}"  # ZeroMQ reserves 00...
         self._config = config
@@ -65,12 +73,12 @@ class ZmqTransport:
         self._forks = _forks
         self._context = zmq.Context()
         self._context.set(_ZERO_COPY_RECV, 0)
+        self._context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
         self._router: zmq.Socket[bytes] | None = None
         self._visitors: Visitors | None = None
         self._dealers: dict[str, zmq.Socket[bytes]] = {}
-        self._endpoints: dict[str, str] = {}
-        """The endpoint that `connect` chose for each name. Choosing again could fail: an ipc socket disappears with its
-        process, and DNS may be down."""
+        self._links = Links(config, may_move=watch)
+        self._gateway_fd = -1
         self._names: dict[object, str] = {}
         self._watch = watch
         self._monitors: dict[zmq.Socket[bytes], str] = {}
@@ -112,14 +120,27 @@ class ZmqTransport:
                     raise _bind_error(endpoint, error) from error
         raise AssertionError("unreachable: a range of ports is never empty")
 
+    def offer_gateway(self, bound: str) -> int:
+        """Accept tunnels to a TCP endpoint that `bind` returned, at a port that is returned. See `Links.listen`."""
+        port = self._links.listen(bound)
+        assert self._links.listener is not None
+        self._gateway_fd = self._links.listener.fileno()
+        self._poller.register(self._gateway_fd, zmq.POLLIN)
+        return port
+
+    def link(self, name: str) -> LinkStatus:
+        """Return the state of the link to a name that was given to `connect`."""
+        return self._links.status(name)
+
     def connect(self, name: str, endpoint: str) -> None:
         """See `choose_endpoint`. A second connection of the same node takes the place of the first one there."""
         self._check_usable()
-        self._dial(name, choose_endpoint(endpoint, self._config))
+        self._links.open(name, endpoint)
+        self._dial(name)
 
     def reconnect(self, name: str) -> None:
         self._check_usable()
-        self._dial(name, self._endpoints[name])
+        self._dial(name)
 
     def broken(self) -> list[str]:
         names, self._broken = self._broken, []
@@ -156,7 +177,8 @@ class ZmqTransport:
         arrived: list[tuple[str, list[Frame]]] = []
         events = self._poller.poll(math.ceil(timeout * 1000))
         if self._visitors is not None:
-            self._visitors.inspect(all_read=all(ready is not self._router for ready, _ in events))
+            for node in self._visitors.inspect(all_read=all(ready is not self._router for ready, _ in events)):
+                self.send(node, [HEARTBEAT])
         for ready, _ in events:
             if ready == self._wake_fd:
                 with contextlib.suppress(BlockingIOError):
@@ -165,13 +187,13 @@ class ZmqTransport:
             elif self._visitors is not None and ready is self._visitors.monitor:
                 self._visitors.read()
             elif ready in self._monitors:
-                event, descriptor, _ = read_event(ready)
-                if event == zmq.EVENT_CONNECTED:
-                    share_link(descriptor)
-                else:
-                    self._broken.append(self._monitors[ready])
+                self._follow_link(ready)
+            elif ready == self._gateway_fd:
+                self._poller.unregister(ready)
+                self._links.start_gateway()
             else:
                 self._drain(ready, arrived)
+        self._broken += self._links.inspect()
         return arrived
 
     def wake(self) -> None:
@@ -193,10 +215,22 @@ class ZmqTransport:
             waits = to is None or self._names.get(socket, to) == to
             socket.close(linger=round(flush * 1000) if waits else 0)
         self._context.term()
+        self._links.close(flush)
         self._wake_in.close()
         self._wake_out.close()
         for folder in self._folders:
             shutil.rmtree(folder, ignore_errors=True)
+
+    def _follow_link(self, monitor: zmq.Socket[bytes]) -> None:
+        name, (event, descriptor, _) = self._monitors[monitor], read_event(monitor)
+        if event == zmq.EVENT_CONNECTED:
+            self._links.connected(name, descriptor)
+        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            self._links.authenticated(name)
+        else:
+            self._links.disconnected(name)
+            if self._watch:
+                self._broken.append(name)
 
     def _drain(self, socket: zmq.Socket[bytes], arrived: list[tuple[str, list[Frame]]]) -> None:
         """Take a batch of messages. It ends early at as many frames as one message may have: each costs memory."""
@@ -207,14 +241,16 @@ class ZmqTransport:
             except zmq.Again:  # its sender vanished between the poll and now
                 return
             frames: list[Frame] = [] if name is None else [first]
+            sender = name or first.hex()
             if socket.getsockopt(_MORE):
-                self._take_rest(socket, frames)
-            arrived.append((name or first.hex(), frames))
+                self._take_rest(socket, sender, frames)
+            if len(frames) != 1 or frames[0] != HEARTBEAT:
+                arrived.append((sender, frames))
             frames_left -= len(frames)
             if frames_left <= 0 or not int(socket.getsockopt(_EVENTS)) & _READABLE:
                 return
 
-    def _take_rest(self, socket: zmq.Socket[bytes], frames: list[Frame]) -> None:
+    def _take_rest(self, socket: zmq.Socket[bytes], sender: str, frames: list[Frame]) -> None:
         limit = self._frame_limit
         more: int | bytes | bool = True
         while more:
@@ -224,7 +260,7 @@ class ZmqTransport:
                 frames.append(frame.bytes)  # the header: small, and msgpack wants bytes
                 if self._visitors is not None:  # only messages that came to the ROUTER have no frame yet
                     with contextlib.suppress(zmq.ZMQError):  # the connection was reset before ZeroMQ saw its address
-                        self._visitors.complete.add(frame.get(_FROM))
+                        self._visitors.received(frame.get(_FROM), sender)
             elif len(frames) <= limit:  # keep one frame over the limit, so that `Wire` refuses the message
                 frames.append(frame.buffer)
 
@@ -241,15 +277,6 @@ class ZmqTransport:
             zmq.RECONNECT_IVL: _RECONNECT_MS,
             zmq.RECONNECT_IVL_MAX: _RECONNECT_MAX_MS,
         }
-        if kind == zmq.DEALER:
-            # ZeroMQ's thread sends heartbeats: a stopped process is cut off after dead_after / 2, a busy one never.
-            # A ROUTER must not beat: ZeroMQ 4.3.5 aborts the process when it beats on a connection that was replaced
-            # (ROUTER_HANDOVER) and then reset. `Visitors` cuts those whose beats do not come.
-            silent = config.dead_after / 2
-            interval = min(config.heartbeat, silent / 2)
-            options[zmq.HEARTBEAT_IVL] = _milliseconds(interval)
-            options[zmq.HEARTBEAT_TIMEOUT] = _milliseconds(silent - interval)
-            options[zmq.HEARTBEAT_TTL] = _milliseconds(silent)
         for option, value in options.items():
             socket.setsockopt(option, value)
         socket.copy_threshold = _COPY_BELOW
@@ -260,26 +287,40 @@ class ZmqTransport:
         """Let ZeroMQ end a connection as soon as it announces a frame that is too long, and store nothing of it."""
         socket.setsockopt(zmq.MAXMSGSIZE, self._longest_frame + (_ENCRYPTION if encrypted else 0))
 
-    def _dial(self, name: str, chosen: str) -> None:
-        secret = secret_for(chosen, self._config)
+    def _dial(self, name: str) -> None:
+        endpoint, secret = self._links.destination(name)
         if name in self._dealers:
             self._drop(name)
         dealer = self._open(zmq.DEALER)
-        dealer.setsockopt(zmq.IPV6, "[" in chosen)
+        dealer.setsockopt(zmq.IPV6, "[" in endpoint)
         identify(dealer, secret)
         self._limit_frames(dealer, encrypted=bool(secret))
-        if self._watch:
-            monitor = watch(dealer, zmq.EVENT_CONNECTED | zmq.EVENT_DISCONNECTED)
-            self._poller.register(monitor, zmq.POLLIN)
-            self._monitors[monitor] = name
-        dealer.connect(chosen)
+        counts_bytes = HAS_TCP_INFO and endpoint.startswith("tcp://")
+        self._beat(dealer, times_out=not counts_bytes)
+        monitor = watch(dealer, _LINK_EVENTS)
+        self._poller.register(monitor, zmq.POLLIN)
+        self._monitors[monitor] = name
+        dealer.connect(endpoint)
+        if counts_bytes:
+            dealer.send(HEARTBEAT, _NOBLOCK)
         self._dealers[name] = dealer
-        self._endpoints[name] = chosen
         self._names[dealer] = name
+
+    def _beat(self, dealer: zmq.Socket[bytes], times_out: bool) -> None:
+        """Let ZeroMQ's thread send heartbeats: a stopped process is cut off after dead_after / 2, a busy one never.
+
+        On TCP, `Links` and `Visitors` notice the silence; otherwise ZeroMQ `times_out`. A ROUTER must not beat: ZeroMQ
+        4.3.5 aborts the process when it beats on a connection that was replaced (ROUTER_HANDOVER) and then reset.
+        """
+        silent = self._config.dead_after / 2
+        interval = min(self._config.heartbeat, silent / 2)
+        dealer.setsockopt(zmq.HEARTBEAT_IVL, _milliseconds(interval))
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, _milliseconds(silent - interval) if times_out else 0)
+        dealer.setsockopt(zmq.HEARTBEAT_TTL, _milliseconds(silent) if times_out else 0)
 
     def _drop(self, name: str) -> None:
         dealer = self._dealers.pop(name)
-        del self._endpoints[name], self._names[dealer]
+        del self._names[dealer]
         self._poller.unregister(dealer)
         for monitor in [socket for socket, watched in self._monitors.items() if watched == name]:
             self._poller.unregister(monitor)

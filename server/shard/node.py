@@ -28,7 +28,7 @@ from kvstore.machines.member import Member, MemberMachine, MemberState, others_m
 from kvstore.machines.thread import avoid_preempting
 from kvstore.machines.trace import Timer, Trace
 from kvstore.network import messages
-from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
+from kvstore.network.addresses import advertise, bind_endpoints, is_loopback, scheduler_endpoint, split_tcp
 from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot
 from kvstore.network.report import Report
 from kvstore.network.security import why_refused
@@ -197,23 +197,30 @@ class ServerMachine(MemberMachine):
         )  # fmt: skip
 
 
-def run_server(config: Config, *, imports: Sequence[str] = ()) -> int:
+def run_server(
+    config: Config, *, imports: Sequence[str] = (), ready: Callable[[str], None] = lambda endpoint: None
+) -> int:
     """Serve until all workers are gone; blocks. Belongs to the main thread, whose SIGTERM and SIGINT end it.
 
-    `imports`: see `import_modules`. Returns 0 when the job is over, 1 when this server could not join or lost the job,
-    128 + n for signal n. Raises ConfigError if a module does not import, or the address cannot be used.
+    `imports`: see `import_modules`. `ready` is called with the first endpoint once it listens. Returns 0 when the job
+    is over, 1 when this server could not join or lost the job, 128 + n for signal n. Raises ConfigError if a module
+    does not import, or the address cannot be used.
     """
     tune_malloc()
     avoid_preempting()
     gc.set_threshold(20_000)  # by default it would search the thousands of objects of a round for cycles, several times
     import_modules(imports)
     trace = Trace(config.trace) if config.trace else None
-    transport = SharedTransport(ZmqTransport(config), config)
+    network = ZmqTransport(config)
+    transport = SharedTransport(network, config)
     compiler, writer = ThreadPoolExecutor(1, "kernels"), ThreadPoolExecutor(1, "snapshots")
     caught: list[int] = []
     try:
         with caught_signals(transport.wake) as caught:
-            endpoint = advertise(config, [transport.bind(wanted) for wanted in bind_endpoints(config)])
+            bound = [transport.bind(wanted) for wanted in bind_endpoints(config)]
+            is_public = bound[0].startswith("tcp://") and not is_loopback(split_tcp(bound[0])[0])
+            endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
+            ready(bound[0])
             member = Member(
                 config, Role.SERVER, endpoint=endpoint, wanted_rank=config.server_id, pid=os.getpid(),
                 host=socket.gethostname(), scheduler=scheduler_endpoint(config),

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import AddressError, JoinError, KVStoreError, OperationTimeoutError
-from kvstore.network.addresses import choose_endpoint, scheduler_endpoint, split_tcp
+from kvstore.network.addresses import GATEWAY, choose_endpoint, scheduler_endpoint, split_tcp
 from kvstore.network.messages import AskStatus, Failed, ProcessStatus, Status
 from kvstore.network.wire import Wire
 from kvstore.server.launch.output import name
@@ -73,6 +73,8 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
                         return status
                     case Failed(failure=failure):
                         raise failure.to_error()
+        if problem := transport.link("peer").problem:
+            raise JoinError(f"cannot reach {problem}", address=endpoint)
     finally:
         transport.close()
     raise OperationTimeoutError(
@@ -163,6 +165,8 @@ def _connect(find: Callable[[], str], deadline: float, config: Config) -> str:
     except AddressError as error:
         hint = "use an IP address, or add the name to DNS or /etc/hosts"
         raise KVStoreError(str(error).removeprefix(f"{config.role}: "), hint=hint) from error
+    if endpoint.startswith(GATEWAY):  # a tunnel does say why
+        return endpoint
     left = max(deadline - time.monotonic(), 0.1) * 0.8  # some time must remain for the answer
     try:
         if endpoint.startswith("ipc://"):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.config import Config
-from kvstore.network import connections
+from kvstore.network import tcp
 from kvstore.network.addresses import split_tcp
 from kvstore.network.zmq import ZmqTransport
 from tests.kvstore.network.conftest import Make, until
@@ -25,7 +25,7 @@ def buffers(port: int) -> list[int]:
     """Bytes that each of this process's connections to or from a port may buffer."""
     found = []
     for path in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError), connections.connection_of(int(path.name)) as connection:
+        with contextlib.suppress(OSError), tcp.connection_of(int(path.name)) as connection:
             if port in (*connection.getsockname()[1:2], *connection.getpeername()[1:2]):
                 found.append(connection.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) // 2)  # Linux doubles it
     return found
@@ -37,7 +37,7 @@ def buffers(port: int) -> list[int]:
 def test_both_ends_of_a_connection_buffer_little_if_it_leads_to_a_near_machine(
     make: Make, monkeypatch: pytest.MonkeyPatch, host: str, near: bool, small: bool
 ) -> None:
-    monkeypatch.setattr(connections, "NEAR", 10.0 if near else 0.0)
+    monkeypatch.setattr(tcp, "NEAR", 10.0 if near else 0.0)
     server, worker = make(), ZmqTransport(Config(), watch=True)
     endpoint = server.bind(f"tcp://{host}:0")
     try:
@@ -47,27 +47,27 @@ def test_both_ends_of_a_connection_buffer_little_if_it_leads_to_a_near_machine(
         for transport in (worker, server):
             transport.receive(0.5)
             transport.receive(0.1)
-        is_small = [size == connections.BUFFER for size in buffers(int(split_tcp(endpoint)[1]))]
+        is_small = [size == tcp.BUFFER for size in buffers(int(split_tcp(endpoint)[1]))]
         assert is_small == [small, small]
     finally:
         worker.close()
 
 
 def test_a_connection_to_a_near_machine_does_without_bbr(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "NEAR", 10.0)
+    monkeypatch.setattr(tcp, "NEAR", 10.0)
     with socket.create_server((OTHER_HOST, 0)) as server, socket.create_connection(server.getsockname()) as connection:
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
         except OSError:
             pytest.skip("this system does not offer bbr")
-        connections.share_link(connection.fileno())
+        tcp.tune(connection.fileno())
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") in (b"cubic", b"reno")
 
 
 def test_a_number_that_now_belongs_to_another_file_leaves_nothing_open() -> None:
     reader, writer = os.pipe()
     with pytest.raises(OSError, match="non-socket"):
-        connections.connection_of(writer)
+        tcp.connection_of(writer)
     os.close(writer)
     assert os.read(reader, 1) == b"", "the pipe has another writer"
     os.close(reader)

@@ -1,0 +1,99 @@
+"""TCP connections: Linux's statistics on them, their options on near and far links, and why one cannot be made."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import socket
+import struct
+import sys
+from typing import NamedTuple
+
+from kvstore.network.bandwidth import FAR
+
+HAS_TCP_INFO = sys.platform == "linux"
+BUFFER = 128 << 10
+"""Size in bytes of the send buffer of a connection to a nearby host: 1 ms of data at 1 Gbit/s."""
+NEAR = 0.001
+"""A host is nearby if a round trip takes fewer seconds than this. On longer paths, `BUFFER` would limit the speed."""
+_TCP_INFO = struct.Struct("=44xI4xI72xQ8xII")
+"""Of Linux's struct tcp_info: last_data_sent and last_data_recv (ms), bytes_received, notsent_bytes, min_rtt (us)."""
+
+
+class TcpInfo(NamedTuple):
+    """Times are in seconds. `round_trip` is the shortest so far."""
+
+    since_sent: float
+    since_received: float
+    received_bytes: int
+    unsent_bytes: int
+    round_trip: float
+
+
+def tcp_info(connection: socket.socket) -> TcpInfo:
+    """Linux only. Raises OSError for other than TCP."""
+    raw = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    sent, received, received_bytes, unsent_bytes, round_trip = _TCP_INFO.unpack(raw.ljust(_TCP_INFO.size, b"\0"))
+    return TcpInfo(sent / 1e3, received / 1e3, received_bytes, unsent_bytes, round_trip / 1e6)
+
+
+def connection_of(descriptor: int) -> socket.socket:
+    """Return a duplicate of one of ZeroMQ's connections. Raises OSError if it is gone."""
+    copy = os.dup(descriptor)
+    try:
+        return socket.socket(fileno=copy)
+    except OSError:  # another file has the number by now
+        os.close(copy)
+        raise
+
+
+def cut(connection: socket.socket) -> None:
+    """End a connection. ZeroMQ then closes it, which this option makes a reset: the other end is told at once."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.shutdown(socket.SHUT_RDWR)
+
+
+def tune(descriptor: int) -> None:
+    """Set the options of a new connection by its round-trip time.
+
+    A far connection uses BBR where the system allows it, since CUBIC takes every lost packet for congestion.
+
+    A near one buffers little, so that all connections of a slow link advance equally. TCP gives a connection with more
+    data in flight a larger share of the link, and the one that gets least decides when a round ends. BBR keeps shares
+    uneven even with small buffers, so there it is replaced by CUBIC, Linux's default.
+    """
+    if not HAS_TCP_INFO:
+        return
+    congestion = socket.IPPROTO_TCP, socket.TCP_CONGESTION
+    with contextlib.suppress(OSError), connection_of(descriptor) as connection:  # gone already, not TCP, or not allowed
+        round_trip = tcp_info(connection).round_trip
+        if connection.getsockname()[0] == connection.getpeername()[0]:  # within a host there is no link
+            return
+        if round_trip < NEAR:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
+            if connection.getsockopt(*congestion, len(b"bbr")) == b"bbr":
+                try:
+                    connection.setsockopt(*congestion, b"cubic")
+                except OSError:  # CUBIC may be restricted to root; Reno is always allowed
+                    connection.setsockopt(*congestion, b"reno")
+        elif round_trip >= FAR:
+            connection.setsockopt(*congestion, b"bbr")
+
+
+def likely_cause(error: OSError) -> str:
+    """Explain to the user why a connection attempt failed."""
+    if isinstance(error, socket.gaierror):
+        return "the name does not resolve: check its spelling, or use an IP address"
+    if isinstance(error, TimeoutError):
+        return (
+            "no response: the address is wrong or private, the link is down, a firewall drops packets to this port, "
+            "or a router does not forward it"
+        )
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused: the process is not running, the port is wrong, or a firewall rejects it"
+    if isinstance(error, ConnectionError):
+        return "the connection was closed: a tunnel, proxy or port mapping leads nowhere, or a firewall resets it"
+    if error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+        return "no route to this address: it belongs to another private network, or a machine is offline"
+    return str(error.strerror or error)

@@ -1,0 +1,118 @@
+"""The end of a stream that opens its connections, directly or through a proxy, and replaces those that break."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from urllib.parse import urlsplit
+
+from kvstore.network.tcp import likely_cause
+from kvstore.network.tunnel.client import Address, LinkStatus, Settings
+from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
+from kvstore.network.tunnel.pump import TICK, Pump
+from kvstore.network.tunnel.sockets import connect, receive_exactly, spawn
+
+_ATTEMPT = 10.0
+"""Seconds that a connection attempt may take. Attempts overlap, so a repaired link is noticed much sooner."""
+_NO_RESPONSE = 3.0
+"""Seconds after which the lack of any response is reported."""
+REFUSALS = {
+    None: "another program, or an older version of gradkv, listens at this port",
+    Verdict.WRONG_VERSION: "it runs another version of gradkv: install the same version on all machines",
+    Verdict.WRONG_SECRET: "it has a different secret: the token or KVSTORE_SECRET belongs to another job",
+    Verdict.NO_ROUTE: "the gateway is up, but this process of the job is not running",
+    Verdict.UNKNOWN_STREAM: "the connection was closed",
+}
+
+
+class Dialer:
+    """Gives a stream as many connections as it asks for, until it ends."""
+
+    def __init__(self, pump: Pump, gateway: Address, route: str, settings: Settings) -> None:
+        self._pump, self._gateway, self._route, self._settings = pump, gateway, route, settings
+        self._id, self._numbers = secrets.token_bytes(16), itertools.count()
+        self._was_accepted = False
+        self._attempts: set[asyncio.Task[None]] = set()
+        self._problem = ""
+        self._failed_at = self._dialed_at = -math.inf
+        self._connected_at = time.monotonic()
+
+    async def run(self, report: Callable[[LinkStatus], None]) -> None:
+        while not self._pump.closed.is_set():
+            now = time.monotonic()
+            for _ in range(self._attempts_due(now)):
+                attempt, self._dialed_at = spawn(self._attempt()), now
+                self._attempts.add(attempt)
+                attempt.add_done_callback(self._attempts.discard)
+            report(self._status(now))
+            await asyncio.sleep(TICK)
+        report(LinkStatus(problem=self._problem))
+        for attempt in self._attempts:
+            attempt.cancel()
+
+    def _attempts_due(self, now: float) -> int:
+        stream = self._pump.stream
+        if not stream.is_connected(now):
+            return int(now - self._dialed_at >= stream.heartbeat / 2)
+        if now - self._failed_at < stream.heartbeat:
+            return 0
+        return stream.connections_to_open(now) - len(self._attempts)
+
+    def _status(self, now: float) -> LinkStatus:
+        stream = self._pump.stream
+        if stream.is_connected(now):
+            self._connected_at, self._problem = now, ""
+            return LinkStatus(True, stream.sender.link.round_trip, len(stream.connections))
+        if not self._problem and now - self._connected_at > _NO_RESPONSE:
+            self._problem = likely_cause(TimeoutError())
+        return LinkStatus(problem=self._problem)
+
+    async def _attempt(self) -> None:
+        connection, resumes = None, self._was_accepted
+        try:
+            async with asyncio.timeout(_ATTEMPT):
+                connection = await self._connect()
+                verdict = await self._greet(connection, resumes)
+            if verdict is Verdict.ACCEPTED:
+                self._was_accepted = True
+                self._pump.add(connection)
+                connection = None
+                return
+            self._problem = REFUSALS[verdict]
+            if resumes and verdict is not None:  # the other end of the stream is gone for good
+                self._pump.close()
+        except OSError as error:
+            self._problem = likely_cause(error)
+        finally:
+            if connection is not None:
+                connection.close()
+        self._failed_at = time.monotonic()
+
+    async def _greet(self, connection: socket.socket, resumes: bool) -> Verdict | None:
+        hello, start = Hello(self._id, next(self._numbers), resumes, self._route), time.monotonic()
+        await asyncio.get_running_loop().sock_sendall(connection, hello.encode(self._settings.secret))
+        verdict = Verdict.decode(await receive_exactly(connection, VERDICT_BYTES))
+        if verdict is Verdict.ACCEPTED:
+            self._pump.stream.sender.link.observe_round_trip(time.monotonic() - start)
+        return verdict
+
+    async def _connect(self) -> socket.socket:
+        """Raises OSError."""
+        if not self._settings.proxy:
+            return await connect(self._gateway)
+        from python_socks import ProxyConnectionError, ProxyError
+        from python_socks.async_.asyncio import Proxy
+
+        url = urlsplit(self._settings.proxy)._replace(scheme="socks5")
+        name = f"the proxy at {url.hostname}:{url.port}"
+        try:
+            return await Proxy.from_url(url.geturl(), rdns=True).connect(*self._gateway)
+        except ProxyConnectionError as error:
+            raise OSError(f"{name} is unreachable: check that it is running") from error
+        except ProxyError as error:
+            raise OSError(f"{name} did not connect to this address: {error}") from error

@@ -1,0 +1,121 @@
+"""The end of streams that accepts their connections, and leads each stream to a target that was given a route."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from kvstore.config import Throttle
+from kvstore.network.addresses import SCHEDULER_ROUTE
+from kvstore.network.tunnel.client import Address
+from kvstore.network.tunnel.protocol import HELLO_BYTES, MAGIC, MAX_SEGMENT, Hello, Verdict
+from kvstore.network.tunnel.pump import Pump
+from kvstore.network.tunnel.sockets import accepted, connect, receive_exactly, spawn
+
+MAX_HANDSHAKES = 512
+"""Beyond this many unauthenticated connections the oldest is closed, so idle ones cannot keep workers out."""
+_HANDSHAKE = 10.0
+_ZEROMQ = b"\xff"
+"""The first byte of ZeroMQ's greeting."""
+_REJECTIONS = {Verdict.WRONG_SECRET: "does not have this job's secret", Verdict.WRONG_VERSION: "runs another version"}
+
+
+@dataclass
+class _Accepted:
+    """A stream, and the numbers of all connections that it has had."""
+
+    pump: Pump
+    connections: set[int] = field(default_factory=set)
+
+
+class Gateway:
+    """`routes` has the target of each name: a local address, or a socket that serves one stream."""
+
+    def __init__(self, secret: str, new_pump: Callable[[socket.socket], Pump]) -> None:
+        self.routes: dict[str, Address | socket.socket] = {}
+        self._secret, self._new_pump = secret, new_pump
+        self._streams: dict[bytes, _Accepted] = {}
+        self._starting = asyncio.Lock()
+        self._handshakes: dict[asyncio.Task[None] | None, None] = {}  # oldest first
+        self._rejections = Throttle(10.0)
+
+    async def serve(self, listener: socket.socket) -> None:
+        async for connection in accepted(listener):
+            spawn(self._handle(connection))
+
+    async def _handle(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            greeting = await self._read_greeting(connection)
+            if greeting == _ZEROMQ:
+                await self._pass_through(connection, greeting)
+                return
+            hello = Hello.decode(greeting, self._secret)
+            stream = await self._stream_of(hello) if isinstance(hello, Hello) else hello
+            if isinstance(stream, Pump):
+                connection.send(Verdict.ACCEPTED.encode())
+                stream.add(socket.socket(fileno=connection.detach()))
+                return
+            if stream in _REJECTIONS and greeting.startswith(MAGIC):
+                peer = connection.getpeername()[0]
+                self._rejections.log("rejected a connection from %s: it %s", peer, _REJECTIONS[stream])
+            connection.send(stream.encode())
+
+    async def _read_greeting(self, connection: socket.socket) -> bytes:
+        task = asyncio.current_task()
+        self._handshakes[task] = None
+        if len(self._handshakes) > MAX_HANDSHAKES and (oldest := next(iter(self._handshakes))):
+            del self._handshakes[oldest]
+            oldest.cancel()
+        try:
+            async with asyncio.timeout(_HANDSHAKE):
+                first = await receive_exactly(connection, 1)
+                return first if first == _ZEROMQ else first + await receive_exactly(connection, HELLO_BYTES - 1)
+        finally:
+            self._handshakes.pop(task, None)
+
+    async def _stream_of(self, hello: Hello) -> Pump | Verdict:
+        """Return the stream that a connection belongs to, which the first one starts."""
+        async with self._starting:  # the first two connections of a stream may arrive together
+            self._streams = {key: known for key, known in self._streams.items() if not known.pump.closed.is_set()}
+            if hello.stream not in self._streams and not hello.resumes:
+                if (local := await self._open_route(hello.route)) is None:
+                    return Verdict.NO_ROUTE
+                self._streams[hello.stream] = _Accepted(self._new_pump(local))
+        stream = self._streams.get(hello.stream)
+        if stream is None or hello.connection in stream.connections:
+            return Verdict.UNKNOWN_STREAM
+        stream.connections.add(hello.connection)
+        return stream.pump
+
+    async def _open_route(self, name: str) -> socket.socket | None:
+        target = self.routes.get(name)
+        if isinstance(target, socket.socket):
+            del self.routes[name]
+            return target
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(_HANDSHAKE):
+                return None if target is None else await connect(target)
+        return None
+
+    async def _pass_through(self, connection: socket.socket, greeting: bytes) -> None:
+        """Connect a process that knows nothing of gateways to the scheduler, which authenticates it."""
+        if (scheduler := await self._open_route(SCHEDULER_ROUTE)) is None:
+            return
+        with scheduler:
+            scheduler.send(greeting)
+            copies = [spawn(_copy(connection, scheduler)), spawn(_copy(scheduler, connection))]
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+            for copy in copies:
+                copy.cancel()
+            await asyncio.wait(copies)
+
+
+async def _copy(source: socket.socket, target: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        while data := await loop.sock_recv(source, MAX_SEGMENT):
+            await loop.sock_sendall(target, data)

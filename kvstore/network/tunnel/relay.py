@@ -1,0 +1,99 @@
+"""The relay process: carries out the commands of a `Tunnel`, until that is closed or its process has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import signal
+import socket
+import sys
+import time
+import weakref
+
+import msgspec
+
+from kvstore.config import set_log_level
+from kvstore.network.tunnel.client import MAX_COMMAND, Address, Close, Command, Dial, LinkStatus, Route, Serve, Settings
+from kvstore.network.tunnel.dialer import Dialer
+from kvstore.network.tunnel.gateway import Gateway
+from kvstore.network.tunnel.pump import Pump
+from kvstore.network.tunnel.sockets import accepted, spawn
+
+_POLL = 0.1
+_ORPHAN_FLUSH = 1.0
+"""Seconds in which the relay of a process that has died tells its peers that the streams have ended."""
+_COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
+
+
+class Relay:
+    """All streams of one process."""
+
+    def __init__(self, control: socket.socket, settings: Settings) -> None:
+        self._control, self._settings = control, settings
+        self._pumps: weakref.WeakSet[Pump] = weakref.WeakSet()
+        self._gateway = Gateway(settings.secret, self._new_pump)
+        self._latest: dict[tuple[Address, str], Pump] = {}
+        self._reported: dict[tuple[Address, str], LinkStatus] = {}
+        self._flush: asyncio.Future[float] = asyncio.Future()
+
+    async def run(self) -> None:
+        self._control.setblocking(False)
+        asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
+        while not self._flush.done() and os.getppid() == self._settings.parent:
+            await asyncio.wait([self._flush], timeout=_POLL)
+        deadline = time.monotonic() + (self._flush.result() if self._flush.done() else _ORPHAN_FLUSH)
+        await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
+        while time.monotonic() < deadline and not all(pump.is_flushed for pump in self._pumps):
+            await asyncio.sleep(_POLL / 10)
+
+    def _read_command(self) -> None:
+        data, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND, 1)
+        attached = socket.socket(fileno=descriptors[0]) if descriptors else None
+        match _COMMANDS.decode(data):
+            case Serve() if attached:
+                spawn(self._gateway.serve(attached))
+            case Route(name, address):
+                self._gateway.routes.pop(name, None)
+                if target := attached or address:
+                    self._gateway.routes[name] = target
+            case Dial(gateway, name, listens) if attached:
+                spawn((self._forward if listens else self._dial)(attached, gateway, name))
+            case Close(flush):
+                self._flush.set_result(flush)
+
+    def _new_pump(self, local: socket.socket) -> Pump:
+        pump = Pump(local, self._settings.timeout)
+        self._pumps.add(pump)
+        return pump
+
+    async def _forward(self, listener: socket.socket, gateway: Address, name: str) -> None:
+        async for local in accepted(listener):
+            spawn(self._dial(local, gateway, name))
+
+    async def _dial(self, local: socket.socket, gateway: Address, name: str) -> None:
+        key = gateway, name
+        pump = self._latest[key] = self._new_pump(local)
+
+        def report(status: LinkStatus) -> None:
+            if self._latest[key] is pump and self._reported.get(key) != status:
+                with contextlib.suppress(OSError):  # the socket is full: the next report tries again
+                    self._control.send(msgspec.msgpack.encode((gateway, name, status)))
+                    self._reported[key] = status
+
+        await Dialer(pump, gateway, name, self._settings).run(report)
+
+
+async def main(control: socket.socket) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # its process may need the link to save a checkpoint and to leave
+    set_log_level("warning")
+    with contextlib.suppress(OSError, ValueError):  # a gateway has dozens of connections for each worker
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    await Relay(control, msgspec.msgpack.decode(control.recv(MAX_COMMAND), type=Settings)).run()
+    os._exit(0)  # without waiting for a thread that resolves a name
+
+
+if __name__ == "__main__":
+    asyncio.run(main(socket.socket(fileno=int(sys.argv[1]))))

@@ -1,0 +1,145 @@
+"""Reliable, ordered delivery of segments over connections that break and that overtake each other. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+from kvstore.errors import ProtocolError
+from kvstore.network.bandwidth import Departure, LinkEstimate
+from kvstore.network.tunnel.protocol import MAX_RECEIVED, MAX_SEGMENT, Ack, Segment
+
+WINDOW = 64 << 20
+"""The most bytes that are sent and not consumed, and so the most that a receiver buffers: 3.5 Gbit/s at 150 ms."""
+_OVERHEAD = 256
+"""Bytes of the window that each segment takes beyond its data, which bounds the number of tiny ones."""
+_LEAST_OVERDUE = 0.2
+"""Seconds before which no segment is sent again, so that a busy peer causes no duplicates."""
+
+
+@dataclass(slots=True)
+class _Flight:
+    """An unacknowledged segment. `connection` is None while it waits to be sent again."""
+
+    segment: Segment
+    departure: Departure
+    connection: Hashable | None
+    sent_at: float
+    attempts: int = 1
+
+
+class Sender:
+    """Numbers segments, keeps them until they are acknowledged, and sends again those that are lost or overdue."""
+
+    def __init__(self) -> None:
+        self.link = LinkEstimate()
+        self.bytes_in_flight = 0
+        self.ended = False
+        self._flights: dict[int, _Flight] = {}
+        self._lost: deque[tuple[int, Hashable]] = deque()  # segment numbers, each with the connection that failed it
+        self._consumed = 0
+        self._unconsumed: deque[int] = deque()  # what each later segment takes of the window
+        self._window_used = 0
+        self._delay = 1.0  # the smoothed seconds from sending a segment to its acknowledgement
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the receiver can take another segment."""
+        return not self.ended and self._window_used < WINDOW
+
+    @property
+    def is_flushed(self) -> bool:
+        """Whether the receiver has consumed all that was sent."""
+        return not self._unconsumed
+
+    def send(self, data: bytes, connection: Hashable, now: float) -> Segment:
+        """Return the next segment. Empty data ends the stream."""
+        segment = Segment(self._consumed + len(self._unconsumed), data)
+        departure = self.link.depart(now, idle=not self._flights)
+        self._flights[segment.number] = _Flight(segment, departure, connection, now)
+        self._unconsumed.append(len(data) + _OVERHEAD)
+        self._window_used += len(data) + _OVERHEAD
+        self.bytes_in_flight += len(data)
+        self.ended = not data
+        return segment
+
+    def resend(self, connection: Hashable, now: float) -> Segment | None:
+        """Return a segment that another connection has failed to deliver, if there is one."""
+        while self._lost and self._lost[0][0] not in self._flights:
+            self._lost.popleft()
+        if not self._lost or self._lost[0][1] == connection:
+            return None
+        flight = self._flights[self._lost.popleft()[0]]
+        flight.connection, flight.sent_at, flight.attempts = connection, now, flight.attempts + 1
+        return flight.segment
+
+    def acknowledge(self, ack: Ack, now: float) -> None:
+        """Raises ProtocolError for the acknowledgement of a segment that was never sent."""
+        if ack.consumed > self._consumed + len(self._unconsumed):
+            raise ProtocolError(f"segment {ack.consumed - 1} was acknowledged, but never sent")
+        for number in (*ack.received, *range(self._consumed, ack.consumed)):
+            if flight := self._flights.pop(number, None):
+                self.bytes_in_flight -= len(flight.segment.data)
+                self.link.deliver(flight.departure, len(flight.segment.data), now)
+                if flight.attempts == 1:
+                    self._delay += (now - flight.sent_at - self._delay) / 8
+        while self._consumed < ack.consumed:
+            self._consumed += 1
+            self._window_used -= self._unconsumed.popleft()
+
+    def connection_lost(self, connection: Hashable) -> None:
+        for flight in self._flights.values():
+            if flight.connection == connection:
+                self._mark_lost(flight)
+
+    def find_overdue(self, now: float) -> None:
+        """Give late segments to other connections: one that waits for a retransmission timeout stalls the stream."""
+        allowed = max(2.5 * self._delay, _LEAST_OVERDUE)
+        for flight in self._flights.values():
+            if flight.connection is not None and now - flight.sent_at > allowed * flight.attempts:
+                self._mark_lost(flight)
+
+    def _mark_lost(self, flight: _Flight) -> None:
+        self._lost.append((flight.segment.number, flight.connection))
+        flight.connection = None
+
+
+class Receiver:
+    """Puts segments in order and drops duplicates. `consumed` is the number of the next one to pass on."""
+
+    def __init__(self) -> None:
+        self.consumed = 0
+        self.ended = False
+        self._segments: dict[int, bytes] = {}
+        self._window_used = 0
+        self._received: list[int] = []
+
+    @property
+    def has_news(self) -> bool:
+        """Whether segments have arrived that are not acknowledged yet."""
+        return bool(self._received)
+
+    def receive(self, segment: Segment) -> None:
+        """Raises ProtocolError if the sender exceeds the window."""
+        self._received.append(segment.number)
+        if segment.number < self.consumed or segment.number in self._segments:
+            return
+        self._window_used += len(segment.data) + _OVERHEAD
+        if self._window_used > WINDOW + MAX_SEGMENT + _OVERHEAD:
+            raise ProtocolError(f"the peer sent more than the window of {WINDOW} bytes")
+        self._segments[segment.number] = segment.data
+
+    def consume(self) -> bytes | None:
+        """Return the next segment's data, which is empty at the stream's end; None if it has not arrived."""
+        data = self._segments.pop(self.consumed, None)
+        if data is not None:
+            self.consumed += 1
+            self._window_used -= len(data) + _OVERHEAD
+            self.ended = not data
+        return data
+
+    def take_received(self) -> tuple[int, ...]:
+        """Return the numbers of the segments that have arrived since the last call."""
+        received, self._received = self._received[:MAX_RECEIVED], self._received[MAX_RECEIVED:]
+        return tuple(received)

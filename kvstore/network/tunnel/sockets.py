@@ -1,0 +1,59 @@
+"""Coroutines on non-blocking sockets that the dialer, the gateway and the relay share."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any
+
+from kvstore.network.tunnel.client import Address
+
+_ACCEPT_PAUSE = 0.1
+_tasks: set[asyncio.Task[None]] = set()
+
+
+def spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Start a task, and keep it from being garbage-collected."""
+    task = asyncio.create_task(coroutine)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
+
+
+async def connect(address: Address) -> socket.socket:
+    """Connect to a host, by IPv4 if it has both kinds of address. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    try:
+        found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
+    family, kind, _, _, target = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+    connection = socket.socket(family, kind)
+    try:
+        connection.setblocking(False)
+        await loop.sock_connect(connection, target)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+async def accepted(listener: socket.socket) -> AsyncIterator[socket.socket]:
+    """Yield the connections to a listening socket."""
+    listener.setblocking(False)
+    while True:
+        try:
+            yield (await asyncio.get_running_loop().sock_accept(listener))[0]
+        except OSError:  # no file descriptor is free
+            await asyncio.sleep(_ACCEPT_PAUSE)
+
+
+async def receive_exactly(connection: socket.socket, size: int) -> bytes:
+    """Raises OSError, also if the connection ends first."""
+    data = b""
+    while len(data) < size:
+        if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):
+            raise ConnectionResetError("the peer closed the connection")
+        data += more
+    return data

@@ -1,0 +1,128 @@
+"""One end of a stream: how many connections it needs, which of them carry data, and which are dead. Pure.
+
+On a long link one TCP connection is limited by its window, which restarts at ten packets after every pause and which
+CUBIC shrinks after every lost packet. So a stream uses enough connections to cover the measured bandwidth-delay product
+with windows that small. While the link is not full, each connection carries more than that, and their number grows.
+A slow or near link gets one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+from typing import Generic, TypeVar
+
+from kvstore.network.tunnel.protocol import MAX_SEGMENT, Ack, Frame, Segment
+from kvstore.network.tunnel.segments import Receiver, Sender
+
+MAX_CONNECTIONS = 64
+_CONNECTION_WINDOW = 8 << 10
+"""The bytes per round trip that a connection is counted on to carry: what CUBIC sustains at 4 % packet loss."""
+_MIN_SEGMENT = 8 << 10
+_LEAST_DELAY = 0.025
+"""Seconds of data that may be in flight on any link, since acknowledgements are batched and processes are busy."""
+_MIN_IN_FLIGHT = 256 << 10
+_HEARTBEAT = 1.0
+
+C = TypeVar("C", bound=Hashable)
+
+
+class Stream(Generic[C]):
+    """The state of one end. The stream expires after `timeout` seconds without a byte from the peer."""
+
+    def __init__(self, timeout: float, now: float) -> None:
+        self.sender, self.receiver = Sender(), Receiver()
+        self.heartbeat = min(_HEARTBEAT, timeout / 8)
+        self.connections: dict[C, float] = {}
+        """When each connection last received bytes, oldest connection first."""
+        self._timeout = timeout
+        self._heard_at = self._ticked_at = self._beat_at = now
+        self._peer_needs = 1
+
+    @property
+    def needs(self) -> int:
+        """The number of connections that this end needs to fill the link."""
+        link = self.sender.link
+        return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, MAX_CONNECTIONS) if link.is_far else 1
+
+    @property
+    def is_finished(self) -> bool:
+        return self.sender.ended and self.sender.is_flushed and self.receiver.ended
+
+    def is_connected(self, now: float) -> bool:
+        return bool(self.connections) and now - self._heard_at <= self._silence_limit
+
+    def is_expired(self, now: float) -> bool:
+        return now - self._heard_at > self._timeout
+
+    def connections_to_open(self, now: float) -> int:
+        """How many the dialer should add. After silence that is one, since its address may have changed."""
+        if not self.is_connected(now):
+            return 1
+        return max(max(self.needs, self._peer_needs) - len(self.connections), 0)
+
+    def ack_connection(self) -> C | None:
+        """The oldest connection that works. It carries no data if there are others, so acknowledgements never queue."""
+        recent = self._heard_at - self._silence_limit
+        return next((connection for connection, heard_at in self.connections.items() if heard_at >= recent), None)
+
+    def data_connections(self) -> list[C]:
+        """As many connections as this direction needs, and two if possible, so that one can relieve the other."""
+        recent = self._heard_at - self._silence_limit
+        working = [connection for connection, heard_at in self.connections.items() if heard_at >= recent]
+        return working[1 : 1 + max(self.needs, 2)] if len(working) > 2 else working
+
+    def segment_size(self) -> int:
+        """The size of the next segment; 0 while none may be sent.
+
+        It is half of a connection's share of the link: the last segments of a transfer must not wait on a slow one.
+        The bytes in flight are limited so that they fill neither a router's nor a proxy's buffer.
+        """
+        product = self.sender.link.bandwidth_delay(_LEAST_DELAY)
+        if not self.sender.has_room or self.sender.bytes_in_flight >= 4 * product + _MIN_IN_FLIGHT:
+            return 0
+        return min(max(product // (2 * self.needs), _MIN_SEGMENT), MAX_SEGMENT)
+
+    def hear(self, connection: C, now: float) -> None:
+        """Note that a connection is new or has received bytes."""
+        self.connections[connection] = self._heard_at = now
+
+    def remove(self, connection: C) -> None:
+        del self.connections[connection]
+        self.sender.connection_lost(connection)
+
+    def receive(self, frame: Frame, now: float) -> None:
+        """Raises ProtocolError as `Sender.acknowledge` and `Receiver.receive`."""
+        if isinstance(frame, Segment):
+            self.receiver.receive(frame)
+        else:
+            self._peer_needs = min(frame.connections, MAX_CONNECTIONS)
+            self.sender.acknowledge(frame, now)
+
+    def ack(self) -> Ack:
+        return Ack(self.receiver.consumed, self.needs, self.receiver.take_received())
+
+    def heartbeat_due(self, now: float) -> bool:
+        """Whether to send an `ack` on every connection, which also keeps the mappings of NAT routers."""
+        if due := now - self._beat_at >= self.heartbeat:
+            self._beat_at = now
+        return due
+
+    def tick(self, now: float) -> list[C]:
+        """Find overdue segments, and return the connections to close.
+
+        A connection is dead only if it is silent while another is not: one that is merely slow is never closed.
+        """
+        if (pause := now - self._ticked_at) > self.heartbeat:  # this process was not running, and could not hear
+            self._heard_at = min(self._heard_at + pause, now)
+            self.connections = {known: min(heard_at + pause, now) for known, heard_at in self.connections.items()}
+        self._ticked_at = now
+        if len(self.connections) > 1 and self.is_connected(now):
+            self.sender.find_overdue(now)
+        dead_before = self._heard_at - 2 * self._silence_limit
+        return [connection for connection, heard_at in self.connections.items() if heard_at < dead_before]
+
+    @property
+    def _silence_limit(self) -> float:
+        round_trip = self.sender.link.round_trip
+        return 2 * self.heartbeat + (4 * round_trip if math.isfinite(round_trip) else 0.0)
