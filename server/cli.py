@@ -13,13 +13,23 @@ import re
 import shutil
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
 
 from kvstore import __version__
-from kvstore.config import ENVIRONMENT, LEVELS, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config, role_in
+from kvstore.config import (
+    ENVIRONMENT,
+    LEVELS,
+    REQUIRED,
+    REQUIRED_FOR_GOSSIP,
+    Config,
+    environment_of,
+    read_config,
+    role_in,
+)
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
 from kvstore.server.tables import command_name, remark
@@ -87,6 +97,9 @@ _TUNING = together(
     click.option("--timeout", metavar="DURATION", help="Timeout for stalled operations [KVSTORE_TIMEOUT]."),
     click.option("--log", metavar="LEVEL", help=f"Log level: {', '.join(LEVELS)} [KVSTORE_LOG]."),
 )
+_READY_FD = click.option(
+    "--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening."
+)
 _GPUS = click.option(
     "--gpus-per-worker", type=click.IntRange(0), default=0, metavar="N",
     help="Give each worker N GPUs of its own, numbered from cuda:0.  [default: all GPUs are visible]",
@@ -136,7 +149,7 @@ def cli(ctx: click.Context) -> int:
     "--dashboard", "--page", metavar="PORT|off",
     help="Port of the dashboard and /metrics, on localhost [KVSTORE_DASHBOARD].  [default: off]",
 )  # fmt: skip
-@click.option("--ready-fd", type=int, hidden=True, help="Write the endpoint to this descriptor when listening.")
+@_READY_FD
 def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: int | None, **settings: Any) -> int:
     """Run the scheduler, which tracks the members of a job."""
     settings["root_port"] = settings["root_port"] or port
@@ -158,9 +171,10 @@ def scheduler(port: str | None, gossip: bool, journal: Path | None, ready_fd: in
 )
 @_TUNING
 @IMPORTS
-def server(imports: tuple[str, ...], **settings: Any) -> int:
+@_READY_FD
+def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> int:
     """Run a parameter server, which aggregates gradients."""
-    return _run_server(read_config(role=Role.SERVER, **settings), imports)
+    return _run_server(read_config(role=Role.SERVER, **settings), imports, ready_fd)
 
 
 @cli.command(context_settings=BEFORE_COMMAND)
@@ -172,10 +186,15 @@ def server(imports: tuple[str, ...], **settings: Any) -> int:
 @_GPUS
 @click.option("-s", "--servers", type=int, help="Number of servers.  [default: 1; a gossip job has none]")
 @click.option("--gossip", is_flag=True, help="Run a job without servers, for create('dist_gossip').")
-@click.option("--host", help="Address of this machine.  [default: 127.0.0.1; with remote workers, the external one]")
+@click.option(
+    "--host", metavar="HOST[:PORT]",
+    help="Address at which others reach this machine. With remote workers it may be that of a router, a cloud or a "
+    "container's host, with the port that is mapped to --port.  [default: 127.0.0.1; with remote workers, the address "
+    "of the default route]",
+)  # fmt: skip
 @click.option(
     "--port", type=PORT, default=0, metavar="PORT",
-    help="Scheduler port. Remote workers also use the next port.  [default: any free port]",
+    help="Port to listen on. Remote workers need no other.  [default: that of --host, else any free port]",
 )  # fmt: skip
 @click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE].")
 @_TUNING
@@ -235,9 +254,14 @@ def launch(**options: Any) -> int:
 
 @cli.command(context_settings=BEFORE_COMMAND)
 @_GPUS
+@click.option(
+    "--address", metavar="HOST[:PORT]",
+    help="Connect here instead of the address in the token, for example to the local end of `ssh -L`.",
+)  # fmt: skip
+@click.option("--proxy", metavar="URL", help="Connect through socks5://[USER:PASSWORD@]HOST:PORT [KVSTORE_PROXY].")
 @click.argument("token")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
-def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
+def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: str | None, proxy: str | None) -> int:
     """Run COMMAND as a remote worker of a job.
 
     `gradkv launch --remote-workers N` prints the TOKEN. If the job has --max-restarts, COMMAND is restarted when
@@ -246,6 +270,7 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     \b
     gradkv join TOKEN -- python train.py
     gradkv join TOKEN -- gradkv status
+    gradkv join --address 127.0.0.1:9091 TOKEN -- python train.py
 
     Anyone with the token can read and modify the job, and other users of this machine may see it in the process list.
     Pass - instead to read it from KVSTORE_TOKEN or, if that is not set, from standard input:
@@ -253,10 +278,15 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     \b
     gradkv join - -- python train.py < token.txt
     """
+    from kvstore.server.launch.address import split_address
     from kvstore.server.launch.plan import SET_BY_LAUNCHER
-    from kvstore.server.launch.token import LAUNCHER_PORT, read_token
+    from kvstore.server.launch.token import read_token
     from kvstore.server.process import MALLOC_ENVIRONMENT
 
+    if command and command[0].partition("=")[0] in ("--address", "--proxy", "--gpus-per-worker"):
+        raise ConfigError(
+            f"options go before the token: gradkv join {command[0].partition('=')[0]} ... TOKEN -- COMMAND"
+        )
     if command[:1] == ("--",):
         command = command[1:]
     if not command:
@@ -267,7 +297,8 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     if token != "-" and token in sys.orig_argv:  # else it would stay in the list of processes
         os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
                   {**os.environ, TOKEN: token})  # fmt: skip
-    port = int(job.pop(LAUNCHER_PORT))
+    host, port = split_address(address, "--address") if address else (None, 0)
+    job |= environment_of(root_uri=host, root_port=port or None, gateway=True, proxy=proxy)
     inherited = {name: value for name, value in os.environ.items() if name not in (*SET_BY_LAUNCHER, TOKEN)}
     environment = {**MALLOC_ENVIRONMENT, **inherited, "DMLC_ROLE": "worker", **job}
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
@@ -275,7 +306,7 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int) -> int:
     from kvstore.server.launch.gpus import find_gpus
     from kvstore.server.launch.join import join as run
 
-    return run(command, environment, port, find_gpus(environment, gpus_per_worker))
+    return run(command, environment, find_gpus(environment, gpus_per_worker))
 
 
 for _command in COMMANDS:
@@ -290,8 +321,7 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         if ready_fd is None:
             click.echo(f"scheduler listens at {endpoint}")
         else:
-            with os.fdopen(ready_fd, "w") as pipe:
-                pipe.write(f"{endpoint}\n")
+            _tell_launcher(ready_fd, endpoint)
 
     set_up_log(config)
     address = None
@@ -303,7 +333,13 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
     return run_scheduler(config, ready, journal, Observer(address, lambda line: click.echo(line, err=True)))
 
 
-def _run_server(config: Config, imports: tuple[str, ...]) -> int:
+def _tell_launcher(ready_fd: int | None, endpoint: str) -> None:
+    if ready_fd is not None:
+        with os.fdopen(ready_fd, "w") as pipe:
+            pipe.write(f"{endpoint}\n")
+
+
+def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None = None) -> int:
     from kvstore.server.shard.node import run_server
 
     set_up_log(config)
@@ -315,7 +351,7 @@ def _run_server(config: Config, imports: tuple[str, ...]) -> int:
                 f"{config.snapshot_dir} holds a checkpoint of round {found[-1].round}, and a job that is started "
                 "manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
             )
-    return run_server(config, imports=imports or config.modules)
+    return run_server(config, imports=imports or config.modules, ready=partial(_tell_launcher, ready_fd))
 
 
 def _read_token() -> str:

@@ -74,7 +74,7 @@ def set_up_log(config: Config) -> None:
 
 def _client_config(root: dict[str, Any]) -> Config:
     # A tool outside the job: of the environment it needs only where the scheduler is, and how to connect.
-    names = ("root_uri", "root_port", "transport", "insecure", "secret", "log")
+    names = ("root_uri", "root_port", "gateway", "proxy", "transport", "insecure", "secret", "log")
     environment = {ENVIRONMENT[name]: os.environ.get(ENVIRONMENT[name], "") for name in names}
     if not all(root[name] or environment[ENVIRONMENT[name]] for name in ("root_uri", "root_port")):
         raise ConfigError(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -17,15 +18,23 @@ from msgspec import structs
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import ProtocolError
 from kvstore.launchers.machine import free_local_rank, this_machine
-from kvstore.network.addresses import bind_endpoints, split_tcp
+from kvstore.machines.member import silence_limit
+from kvstore.network.addresses import join_tcp, split_tcp
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.server.launch.plan import Plan
+from kvstore.server.observe.web import LOOPBACK
 
-FAREWELL = 1.0  # seconds that guests get to confirm that the job is over
+LAUNCHER_ROUTE = "launcher"  # the reception's name at the gateway
+FAREWELL = 1.0  # seconds that guests get to confirm that the job is over, when the launcher is in a hurry
+SILENT = 5.0  # seconds without a message after which users are told of an outage
 LONGEST_LOOK = 1.0  # seconds after which the launcher turns to its own processes, however many messages come
 LONGEST_FRAME = 1024  # bytes. Guests say little, and what comes between two looks waits in memory
 NO_PLACE = "the job has all its workers; waiting to replace one that fails or sends no heartbeat for {:g} s"
+
+
+def round_trip_text(seconds: float) -> str:
+    return f"round trip {seconds * 1000:.{0 if seconds >= 0.01 else 1}f} ms"
 
 
 @dataclass
@@ -44,12 +53,16 @@ class Guest:
     silence: float = 0.0
     was_cut_off: bool = False
 
+    def __str__(self) -> str:
+        return f"worker {self.rank} on {self.machine.partition(' ')[0] or 'an unknown host'}"
+
 
 class Guests:
     """Who has which rank, and what each has to do. `by_node`: all guests, by their address."""
 
     def __init__(self, dead_after: float, machine: str | None = None) -> None:
-        """`machine`: the launcher's, whose own workers have the first local ranks there."""
+        """`dead_after`: see `silence_limit`. `machine`: the launcher's, whose workers have its first local ranks."""
+        self._news: list[str] = []
         self._machine = machine
         self.by_node: dict[str, Guest] = {}
         self._dead_after = dead_after
@@ -61,6 +74,16 @@ class Guests:
     def running(self) -> int:
         """How many workers are known to run."""
         return sum(g.orders.run > g.ended and g.silence <= self._dead_after for g in self.by_node.values())
+
+    @property
+    def responding(self) -> bool:
+        """Whether a guest is left that has not been given up."""
+        return any(guest.silence <= self._dead_after for guest in self.by_node.values())
+
+    def take_news(self) -> list[str]:
+        """Return lines for users about arrivals and outages."""
+        news, self._news = self._news, []
+        return news
 
     def open(self, plan: Plan) -> None:
         """A job starts, perhaps again. Guests keep their ranks."""
@@ -96,11 +119,15 @@ class Guests:
     def hear(self, node: str, message: Attend) -> Guest | None:
         """Take the message of a guest; return the guest if it is news that its worker has ended."""
         guest = self.by_node.setdefault(node, Guest(Orders(), message.machine))
+        if guest.silence > SILENT and guest.rank is not None:
+            self._news.append(f"{guest} is back after {guest.silence:.0f} s")
         guest.silence = 0.0
         if message.leaves:
             del self.by_node[node]
         elif guest.rank is None and guest.orders.code is None and self._plan is not None:
             self._place(guest, self._plan)
+            if guest.rank is not None:
+                self._news.append(f"{guest} has joined; {round_trip_text(message.round_trip)}")
         if message.code is None or not guest.ended < message.run == guest.orders.run:
             return None  # still running, or reported before, or not the current run
         guest.ended = message.run
@@ -109,7 +136,9 @@ class Guests:
     def tick(self, seconds: float) -> None:
         """Add `seconds` to each guest's silence, capped so that a pause of the launcher is not blamed on guests."""
         for guest in self.by_node.values():
-            guest.silence += min(seconds, self._dead_after / 4)
+            before, guest.silence = guest.silence, guest.silence + min(seconds, self._dead_after / 4)
+            if before <= SILENT < guest.silence and guest.rank is not None:
+                self._news.append(f"{guest} has not responded for {SILENT:g} s: its link or its machine is down")
             guest.was_cut_off |= guest.silence > self._dead_after / 2
 
     def _place(self, guest: Guest, plan: Plan) -> None:
@@ -129,16 +158,15 @@ class Guests:
 
 
 class Reception:
-    """Where guests connect: at the port after the scheduler's if that was chosen, else at any free one."""
+    """The launcher's socket for guests. It listens on a loopback `port`, to which the gateway leads."""
 
     def __init__(self, config: Config) -> None:
         """`config`: the scheduler's. Raises AddressError."""
         from kvstore.network.zmq import ZmqTransport
 
-        self.guests = Guests(config.dead_after, this_machine())
+        self.guests = Guests(silence_limit(config), this_machine())
         self._transport, self._wire = ZmqTransport(config, longest_frame=LONGEST_FRAME), Wire()
-        beside = structs.replace(config, root_port=config.root_port and config.root_port + 1)
-        self.port = int(split_tcp(self._transport.bind(bind_endpoints(beside)[0]))[1])
+        self.port = int(split_tcp(self._transport.bind(join_tcp(LOOPBACK, "0")))[1])
         self._looked = time.monotonic()
 
     def receive(self, seconds: float = 0.0) -> list[tuple[Guest, Attend]]:
@@ -161,12 +189,15 @@ class Reception:
         for node in self.guests.by_node:
             self._tell(node)
 
-    def close(self, code: int, text: str) -> None:
-        """Tell all guests that the job is over: see `Orders`."""
+    def end(self, code: int, text: str, hurries: Callable[[], bool]) -> None:
+        """Tell all guests that the job is over: see `Orders`. Wait out an outage, unless the launcher `hurries`."""
         deadline = time.monotonic() + FAREWELL
-        while self.guests.by_node and time.monotonic() < deadline:
-            self.halt(code=code, text=text)
+        self.halt(code=code, text=text)
+        while self.guests.responding and not (hurries() and time.monotonic() > deadline):
+            self.guests.halt(code=code, text=text)  # for those who arrive now
             self.receive(0.02)
+
+    def close(self) -> None:
         self._transport.close()
 
     def _tell(self, node: str) -> None:

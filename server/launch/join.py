@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -16,57 +15,63 @@ from kvstore.config import REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
-from kvstore.network.addresses import join_tcp, scheduler_host
+from kvstore.machines.member import silence_limit
+from kvstore.network.addresses import join_gateway
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.server.launch.address import join_address
 from kvstore.server.launch.gpus import Gpus
+from kvstore.server.launch.guests import LAUNCHER_ROUTE, round_trip_text
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.supervisor import TICK, exit_code
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.tables import remark
 
 LAUNCHER = "launcher"
-SILENT = 2.0  # seconds without an answer after which the launcher is probed
+SILENT = 3.0  # seconds without an answer after which users are told why
+FLUSH = 2.0  # seconds for the last message to reach the launcher
 
 
-def join(command: Sequence[str], environment: Mapping[str, str], port: int, gpus: Gpus | None = None) -> int:
+def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None) -> int:
     """Run a worker until its job is over; when this returns or raises, no process of it is left.
 
-    `port`: of the launcher. Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this
-    process, else the worker's. Raises JoinError: the launcher is gone. ConfigError: the worker cannot run here.
+    Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
+    worker's. Raises JoinError: the launcher cannot be reached. ConfigError: the worker cannot run here.
     """
-    with caught_signals() as caught, closing(_Join(command, environment, port, caught, gpus or Gpus())) as guest:
+    with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as guest:
         return guest.run()
 
 
 class _Join:
-    def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], port: int, signals: list[int], gpus: Gpus
-    ) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
         self.gpus, self.machine = gpus, this_machine()
         self.command, self.environment, self.signals = command, environment, signals
         self.config = read_config(environment, required=REQUIRED_FOR_GOSSIP)
-        self.address = scheduler_host(self.config), port
-        self.endpoint = join_tcp(self.address[0], str(port))
+        self.address = join_address(self.config.root_uri, self.config.root_port)
         self.transport, self.wire = ZmqTransport(self.config), Wire()
-        self.transport.connect(LAUNCHER, self.endpoint)
+        self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
         self.orders = Orders()
         self.child: subprocess.Popen[bytes] | None = None
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
-        self.heard = self.probed = self.attended = time.monotonic()
+        self.heard = self.attended = time.monotonic()
+        self.has_answered = False
+        self.told: set[str] = set()  # what users were told about the current outage
 
     def run(self) -> int:
         while self.orders.code is None and not self.signals:
-            if time.monotonic() >= self.attended + TICK:
+            # Messages queue up during an outage. The first one has to wait for the round-trip time.
+            is_due = time.monotonic() >= self.attended + (SILENT if self.told else TICK)
+            if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
                 self._attend()
             answers = [self.wire.decode(frames)[0] for _, frames in self.transport.receive(TICK)]
             if answers and isinstance(answers[-1], Orders):
+                self._note_answer()
                 self._follow(answers[-1])
                 self.heard = time.monotonic()
-            elif time.monotonic() > max(self.heard, self.probed) + SILENT:
-                self._probe()
+            elif time.monotonic() > self.heard + SILENT and not self._waits_for_launcher():
+                break
         if self.orders.code is not None:
             self._attend(leaves=True)
         while self._runs and not self.orders.code and not self.signals:  # a script may go on after its training
@@ -80,7 +85,7 @@ class _Join:
         self._end_worker(Plan.patience)
         if self.orders.code is None:
             self._attend(leaves=True)
-        self.transport.close(flush=5 * TICK)
+        self.transport.close(flush=FLUSH if self.has_answered and not self.told else 0.0)
 
     @property
     def _worker_code(self) -> int | None:
@@ -92,7 +97,10 @@ class _Join:
 
     def _attend(self, leaves: bool = False) -> None:
         self.attended = time.monotonic()
-        message = Attend(run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine)
+        message = Attend(
+            run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
+            round_trip=self.transport.link(LAUNCHER).round_trip,
+        )  # fmt: skip
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
     def _follow(self, orders: Orders) -> None:
@@ -106,23 +114,43 @@ class _Join:
             if orders.run and not orders.signal and orders.code is None:
                 self._start_worker(orders)
 
-    def _probe(self) -> None:
-        """Find out whether a silent launcher has ended, and reconnect if it is back: TCP's retries are too slow."""
-        who = f"the job's launcher at {self.endpoint}"
-        try:
-            socket.create_connection(self.address, 5 * TICK).close()
-            self.transport.reconnect(LAUNCHER)
-        except ConnectionRefusedError:
-            raise JoinError(f"{who} refuses connections: it has exited, or a firewall blocks its port") from None
-        except OSError:
-            if self.probed <= self.heard:
-                _say(f"{who} is unreachable; retrying")
-        self.probed = time.monotonic()
-        limit = (self.child and self.config.join_timeout) or self.config.timeout
-        if not self._runs and self.probed > self.heard + limit:
-            raise JoinError(
-                f"{who} has not responded for {limit:g} s: check that its port is open and that the token is current"
+    def _note_answer(self) -> None:
+        if self.told or not self.has_answered:
+            verb = "reconnected" if self.has_answered else "connected"
+            _say(
+                f"{verb} to the launcher at {self.address}; {round_trip_text(self.transport.link(LAUNCHER).round_trip)}"
             )
+        self.has_answered, self.told = True, set()
+
+    def _waits_for_launcher(self) -> bool:
+        """Say why the launcher is silent. Return False if the worker has finished without it, or raise JoinError.
+
+        A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
+        """
+        link = self.transport.link(LAUNCHER)
+        problem = (
+            link.problem or f"{self.address}: {'the launcher does not respond' if link.connected else 'no response'}"
+        )
+        text = f"cannot reach the launcher at {problem}; retrying" + (
+            "" if self._runs else f" for up to {self._timeout:g} s"
+        )
+        if text not in self.told:
+            self.told.add(text)
+            _say(text)
+        if self._runs or time.monotonic() <= self.heard + self._timeout:
+            return True
+        if self._worker_code == 0 and self.orders.run:
+            return False
+        raise JoinError(f"giving up after {self._timeout:g} s: cannot reach the launcher at {problem}")
+
+    @property
+    def _timeout(self) -> float:
+        """Seconds to wait for a silent launcher. It is long if the launcher may still restart the worker."""
+        config = self.config
+        if not self.has_answered:
+            return config.timeout
+        may_restart = (config.min_workers or not config.num_servers) and (self._worker_code != 0 or not self.orders.run)
+        return max(silence_limit(config), (may_restart and config.join_timeout) or 0.0)
 
     def _stop(self, number: int) -> int:
         """Pass a signal on, and give the worker time to save, until another signal comes."""
@@ -145,6 +173,11 @@ class _Join:
             )
         variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=orders.resume)
         variables |= {**self.gpus.of_worker(orders.local_rank), guard.GUEST_MARK: self.mark}
+        _say(
+            "starting an additional worker"
+            if orders.rank is None
+            else f"starting worker {orders.rank} of {self.config.num_workers}"
+        )
         if self.child is None and (text := self.gpus.remark(orders.local_rank + 1)):
             _say(text)
         try:

@@ -13,13 +13,16 @@ from pathlib import Path
 from typing import Any
 
 import click
+from msgspec import structs
 
 from kvstore.compression.kernels import threads
 from kvstore.config import ENVIRONMENT, Config, environment_of, read_config
 from kvstore.errors import ConfigError
+from kvstore.machines.member import silence_limit
 from kvstore.network import addresses
 from kvstore.server.cli_tools import set_up_log
 from kvstore.server.launch import supervisor
+from kvstore.server.launch.address import PublicAddress, is_unspecified, local_address, split_address
 from kvstore.server.launch.gpus import Gpus, find_gpus
 from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
 from kvstore.server.observe.web import LOOPBACK
@@ -32,14 +35,21 @@ _FOR_SUPERVISOR = (
     *("checkpoint_dir", "checkpoint_every", "resume"),
 )
 """Options that are settings of `Config`, for all processes and for the supervisor. Each wins over its variable."""
+NO_CHECKPOINTS = (
+    "this job has no checkpoints, because worker 0 would have to read them and all workers are remote. Failed workers "
+    "are replaced, except under DistributedOptimizer; a failed server ends the job. For checkpoints, run a worker "
+    "here, or give a --checkpoint-dir that the machines share"
+)
 
 
 def launch(options: Mapping[str, Any]) -> int:
     """Run the job that the command's options describe; return its exit code. Raises ConfigError, CheckpointError."""
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
     dropped = set(SET_BY_LAUNCHER)
-    if ENVIRONMENT["job"] not in os.environ:  # else the value belongs to a job around this one
+    if ENVIRONMENT["job"] not in os.environ:
         dropped.remove(ENVIRONMENT["min_workers"])
+    elif ENVIRONMENT["remote_workers"] not in env:  # inherited values belong to a job around this one
+        dropped.add(ENVIRONMENT["remote_workers"])
     environment = {name: value for name, value in {**os.environ, **env}.items() if name not in dropped}
     settings = {name: options[name] for name in _FOR_SUPERVISOR} | {"imports": ",".join(options["imports"]) or None}
     config = read_config(environment, (), **settings, num_workers=min(max(options["workers"], 1), 4096))
@@ -48,10 +58,13 @@ def launch(options: Mapping[str, Any]) -> int:
     remote = config.remote_workers
     if remote and not (config.secret or config.insecure):
         env[ENVIRONMENT["secret"]] = secrets.token_urlsafe(16)
+    if remote and not environment.get(ENVIRONMENT["timeout"]) and 2 * config.dead_after > config.timeout:
+        config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
+        env |= environment_of(timeout=config.timeout)
     plan = plan_of(
         config, env, command=options["command"], workers=options["workers"], gossip=options["gossip"], elsewhere=remote,
         servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],
-        host=options["host"] or (addresses.outward_host(config) if remote else LOOPBACK), port=options["port"],
+        **_addresses(options["host"], options["port"], config),
         worker_env=variables(options["worker_env"], os.environ),
         server_env=variables(options["server_env"], os.environ), prefixed=not options["no_prefix"],
     )  # fmt: skip
@@ -60,15 +73,42 @@ def launch(options: Mapping[str, Any]) -> int:
     here, each = plan.workers - remote, options["gpus_per_worker"]
     gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
     plan = replace(plan, gpus=gpus, grace=plan.grace if options["grace"] is None else options["grace"])
-    for text in filter(None, (plan.remark(os.environ), gpus.remark(here))):
+    for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
     if plan.restarts and not (plan.snapshots or plan.gossip):
-        return _with_temporary_checkpoints(plan)
+        if here:
+            return _with_temporary_checkpoints(plan)
+        _say(NO_CHECKPOINTS)
     code = supervisor.supervise(plan)
     if code and plan.snapshots:
         found, directory = _latest_round(plan.snapshots), plan.snapshots
         _say(f"--resume {directory} resumes from round {found}" if found else f"{directory} has no checkpoint yet")
     return code
+
+
+def _addresses(given: str | None, port: int, config: Config) -> dict[str, Any]:
+    """Return the fields of `Plan` that follow from `--host` and `--port`."""
+    host, dialed = split_address(given, "--host") if given else ("", 0)
+    if not config.remote_workers:
+        if port and dialed not in (0, port):
+            raise ConfigError(f"--host {given} and --port {port} differ: a mapped port needs --remote-workers")
+        return {"host": host or LOOPBACK, "port": port or dialed}
+    if is_unspecified(host):
+        host, listen_host = addresses.outward_host(config), host
+    else:
+        host = host or addresses.outward_host(config)
+        listen_host = local_address(host)
+    return {"public": PublicAddress(host, dialed, config.bind_host or listen_host, port or dialed)}
+
+
+def _short_timeout(config: Config) -> str:
+    """Return a warning if the user's timeout ends calls during an outage that the job is meant to survive."""
+    if not config.remote_workers or config.timeout > silence_limit(config):
+        return ""
+    return (
+        f"calls time out after {config.timeout:g} s, so the job may not survive an outage of KVSTORE_DEAD_AFTER "
+        f"({config.dead_after:g} s): raise --timeout"
+    )
 
 
 def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> None:
@@ -78,18 +118,14 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
             f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
-    writes = config.snapshot_dir or config.max_restarts or (config.resume and not Path(config.resume).is_file())
+    temporary = config.max_restarts and config.remote_workers < config.num_workers
+    writes = config.snapshot_dir or temporary or (config.resume and not Path(config.resume).is_file())
     if given not in ([], ["resume"]) and not writes:
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 
 def _with_temporary_checkpoints(plan: Plan) -> int:
     """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
-    if plan.elsewhere == plan.workers:
-        raise ConfigError(
-            "with --max-restarts, worker 0 has to read the checkpoints that the servers write here, but all workers "
-            "are remote: lower --remote-workers, or give a --checkpoint-dir that the machines share"
-        )
     directory, code = tempfile.mkdtemp(prefix="kvstore-checkpoints-"), 1
     try:
         code = supervisor.supervise(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}))

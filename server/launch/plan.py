@@ -15,19 +15,23 @@ from typing import Any
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
 from kvstore.launchers.supervised import Share
+from kvstore.machines.member import silence_limit
+from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.output import Process, counted
-from kvstore.server.launch.token import LAUNCHER_PORT, write_token
+from kvstore.server.launch.token import write_token
 from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.terms import Role
 
 JOIN_TIMEOUT = "900"
 """Seconds in which people start the workers elsewhere, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
-_OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job")
+_OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
 SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_PROCESS)))
 """Variables that the launcher sets itself."""
+_REACHING_OUT = tuple(ENVIRONMENT[name] for name in ("node_host", "interface", "bind_host", "gateway_port"))
+"""Variables with which a process would listen beyond loopback."""
 THREADS = ("OMP_NUM_THREADS", "NUMBA_NUM_THREADS")
 """How many threads a process computes with: PyTorch, OpenBLAS and MKL heed the first. Without them, each takes a thread
 for every core, and several workers on one machine fight for the cores. Our servers compute with one thread."""
@@ -45,6 +49,7 @@ class Plan:
     command: program and arguments of every worker. The options of `gradkv launch` tell of `workers`, `servers`,
         `elsewhere`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
     host, port: where the scheduler listens; port 0 lets the system choose.
+    public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
     gpus: those of this machine, and how many each worker gets.
     notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
@@ -55,7 +60,7 @@ class Plan:
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
     share: what runs here, if the workers belong to another launcher; None: the supervisor runs the whole job.
-    scheduler, server: programs of these roles; the scheduler gets `--ready-fd N` appended.
+    scheduler, server: programs of these roles; `--ready-fd N` is appended where the supervisor needs the port.
 
     Raises ConfigError: a number does not fit the others, the launcher sets a variable itself, or there is no command.
     """
@@ -69,6 +74,7 @@ class Plan:
     restarts: int = 0
     host: str = LOOPBACK
     port: int = 0
+    public: PublicAddress = field(default_factory=PublicAddress)
     imports: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     worker_env: Mapping[str, str] = field(default_factory=dict)
@@ -111,7 +117,7 @@ class Plan:
         if not self.command:
             raise ConfigError("no worker command was given. Example: gradkv launch -n 2 -s 1 -- python train.py")
         path = {**self.env, **self.worker_env}.get("PATH", os.environ.get("PATH"))
-        if shutil.which(self.command[0], path=path) is None:
+        if self._here and shutil.which(self.command[0], path=path) is None:
             program = " ".join(self.command)
             hint = f": did you mean `python {program}`?" if self.command[0].endswith(".py") else ""
             raise ConfigError(f"command {self.command[0]!r} was not found, or is not executable{hint}")
@@ -161,7 +167,7 @@ class Plan:
             extra = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
         job = environment_of(
             role=process.role, root_uri=self.host, root_port=root_port, num_workers=self.workers,
-            num_servers=self.servers, job=self.job,
+            num_servers=self.servers, job=self.job, remote_workers=self.elsewhere or None,
             min_workers=max(self.min_workers, 1) if self.outlasts and not self.gossip else None,
         )  # fmt: skip
         if process.role is not Role.SCHEDULER:
@@ -173,17 +179,33 @@ class Plan:
             defaults.update(self._threads())
         if self.elsewhere:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
-        return {**defaults, **passed_on, **self.env, **extra, **job}
+        given = {**defaults, **passed_on, **self.env, **extra}
+        given.pop(ENVIRONMENT["remote_workers"], None)
+        return (self._behind_gateway(process, given) if self.elsewhere else given) | job
 
-    def invitation(self, root_port: int, launcher_port: int, inherited: Mapping[str, str]) -> str:
+    def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
+        """Keep a local process on loopback. Gossip workers are the exception, since their peers connect directly."""
+        given.pop(ENVIRONMENT["proxy"], None)
+        if not (self.gossip and process.role is Role.WORKER):
+            return {name: value for name, value in given.items() if name not in _REACHING_OUT}
+        if any(given.get(ENVIRONMENT[name]) for name in ("node_host", "interface")):
+            return given
+        anywhere = "::" if ":" in self.public.host else "0.0.0.0"
+        return (
+            environment_of(bind_host=self.public.listen_host or anywhere)
+            | given
+            | environment_of(node_host=self.public.host)
+        )
+
+    def invitation(self, inherited: Mapping[str, str]) -> str:
         """Return the command that starts a worker on another machine, and how long the job waits for it."""
-        worker = self.environment(Process(Role.WORKER, 0), root_port, inherited) | {LAUNCHER_PORT: str(launcher_port)}
+        worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
+        worker |= environment_of(root_uri=self.public.host)
         seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.elsewhere, "worker")
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"waiting up to {seconds} s for {others} from other machines. Start each one with\n  gradkv join "
-            f"{option}{write_token(worker)} -- {shlex.join(self.command)}\nTo see which workers have joined, replace "
-            "the program with `gradkv status`"
+            f"{option}{write_token(worker)} -- {shlex.join(self.command)}\n{self.public.advice}"
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:
@@ -213,7 +235,7 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
     return Plan(
         env=env, resume=resume, min_workers=config.min_workers, restarts=config.max_restarts or 0,
         imports=config.modules, dashboard=config.dashboard_port, grace=config.timeout,
-        notice=config.dead_after + 2 * config.heartbeat, **fields,
+        notice=silence_limit(config) + 2 * config.heartbeat, **fields,
     )  # fmt: skip
 
 

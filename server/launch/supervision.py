@@ -32,7 +32,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from kvstore.network.messages import Exited
+from kvstore.network.messages import Exited, ProcessStatus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.process import STOPPED
@@ -83,10 +83,14 @@ Action = Exited | Signal | Say | Restart  # `Exited` is for the scheduler
 
 def ended(process: Process, code: int) -> str:
     """Return 'worker 1 exited with code 3' or 'server 0 was killed by SIGKILL'."""
+    return f"{process} {_how_ended(code)}"
+
+
+def _how_ended(code: int) -> str:
     if code >= 0:
-        return f"{process} exited with code {code}"
+        return f"exited with code {code}"
     known = -code in list(signal.Signals)
-    return f"{process} was killed by {signal.Signals(-code).name if known else f'signal {-code}'}"
+    return f"was killed by {signal.Signals(-code).name if known else f'signal {-code}'}"
 
 
 @dataclass
@@ -104,6 +108,7 @@ class Supervision:
     guests: how many workers are known to run on other machines.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
+    lost_workers: the host of each worker that the scheduler had given up while the job ran, by rank.
     cut_short: the job did not run to its end, so workers on other machines have to be stopped too.
     """
 
@@ -122,7 +127,9 @@ class Supervision:
     guests: int = 0
     outcome: dict[int, str] | None = None
     lost_servers: list[Process] = field(default_factory=list)
+    lost_workers: dict[int, str] = field(default_factory=dict)
     cut_short: bool = False
+    _causes: dict[int, str] = field(default_factory=dict)  # how workers ended that were not replaced, by rank
     _deadline: float = math.inf
     _silent_until: float = math.inf  # when to tell the user which workers are still awaited; see `QUIET`
 
@@ -154,6 +161,8 @@ class Supervision:
             actions = self._judge(process, code, now, suspended, left)
         elif self.plan.share and self.phase is Phase.RUNNING and process.role is Role.SCHEDULER:
             self._enter(Phase.LEAVING, now + self.plan.drain)
+        if process.role is Role.WORKER and Restart(process) not in actions:
+            self._causes[process.rank] = _how_ended(code)
         if listening and not self.again:
             replaced = Restart(process) in actions
             actions.insert(0, Exited(role=process.role, rank=process.rank, code=code, replaced=replaced))
@@ -196,7 +205,28 @@ class Supervision:
                 actions = self._outlast(process, text, code, now)
             else:
                 actions = [Say(text)]
+        if Restart(process) not in actions and not was_cut_off:
+            self._causes[process.rank] = _how_ended(code)
         return [Exited(role=process.role, rank=process.rank, code=code, replaced=Restart(process) in actions), *actions]
+
+    def hear_status(self, processes: Sequence[ProcessStatus]) -> None:
+        """Note whom the scheduler has given up. Workers that fail because the job is being stopped do not count."""
+        lost = [process for process in processes if process.state == State.LOST]
+        self.lost_servers = [Process(process.role, process.rank) for process in lost if process.role is Role.SERVER]
+        if not self.cut_short:
+            self.lost_workers = {process.rank: process.host for process in lost if process.role is Role.WORKER}
+
+    @property
+    def losses(self) -> str:
+        """The last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
+        first_remote = self.plan.workers - self.plan.elsewhere
+        if not self.plan.elsewhere or (len(self.lost_workers) == 1 and min(self.lost_workers) < first_remote):
+            return ""  # the verdict names it
+        named = [
+            f"worker {rank} on {host or 'an unknown host'}, which {self._causes.get(rank, 'stopped responding')}"
+            for rank, host in sorted(self.lost_workers.items())
+        ]
+        return f"the job lost {'; '.join(named)}" if named else ""
 
     def _judge(self, process: Process, code: int, now: float, suspended: Sequence[Process], left: bool) -> list[Action]:
         """A process failed: replace it, go on without it, or end the job."""

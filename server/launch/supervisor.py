@@ -19,7 +19,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
@@ -33,7 +33,8 @@ from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.supervised import Answer
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.messages import Attend, Exited
-from kvstore.server.launch.guests import Guest, Guests, Reception
+from kvstore.server.launch.gateway import Gateway
+from kvstore.server.launch.guests import Guest, Guests
 from kvstore.server.launch.output import Lines, Process, Sink, prefix
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
@@ -80,7 +81,7 @@ def supervise(
         the supervisor (130 for Ctrl-C), or 1 if the job could not start. A last line on `err` says which.
 
     Raises:
-        ConfigError, CheckpointError: the dashboard's port or the checkpoint directory cannot be used.
+        ConfigError, CheckpointError: a port or the checkpoint directory cannot be used.
     """
     config = read_config(plan.environment(SCHEDULER, plan.port, os.environ), required=REQUIRED_FOR_GOSSIP)
     connect = connect or partial(SchedulerLink, config=config, first=plan.has_scheduler)
@@ -88,28 +89,29 @@ def supervise(
     with ExitStack() as stack:
         if plan.has_scheduler:
             plan = _resumed(plan, sinks[1])
+        gateway = stack.enter_context(closing(Gateway(plan.public, config))) if plan.elsewhere else None
+        plan = replace(plan, public=gateway.address) if gateway else plan
         if plan.has_scheduler and plan.dashboard is not None:
             page = stack.enter_context(Address.at(plan.dashboard))
             _say(sinks[1], f"dashboard at {page.url}")
             plan = replace(plan, page=page)
         endpoint = "" if plan.has_scheduler else scheduler_endpoint(config)
         supervision, caught = Supervision(plan, plan.restarts), stack.enter_context(caught_signals())
-        reception = Reception(config) if plan.elsewhere else None
         try:
             while True:
-                port = _Launch(supervision, *sinks, connect, caught, reception, adapter).run(endpoint)
+                _Launch(supervision, *sinks, connect, caught, gateway, adapter).run(endpoint)
                 if not supervision.again:
                     stopped = supervision.exit_code, ENDS + supervision.verdict
                     farewell = stopped if supervision.cut_short else (0, "")
                     return supervision.exit_code
-                # Remote workers know the port. A new id keeps the checkpoint files of the two jobs apart.
-                plan = _resumed(replace(plan, port=port if reception else plan.port, job=new_job()), sinks[1])
+                # A new id keeps the checkpoint files of the two jobs apart.
+                plan = _resumed(replace(plan, job=new_job()), sinks[1])
                 if not plan.env.get(ENVIRONMENT["resume"]):
                     _say(sinks[1], "there is no checkpoint yet; starting from scratch")
                 supervision = Supervision(plan, supervision.restarts)
         finally:
-            if reception is not None:
-                reception.close(*farewell)
+            if gateway is not None:
+                gateway.reception.end(*farewell, hurries=lambda: bool(caught) or supervision.interrupted)
 
 
 def _resumed(plan: Plan, err: Sink) -> Plan:
@@ -136,11 +138,13 @@ class _Launch:
         err: Sink,
         connect: Callable[[str, str], SchedulerLink],
         signals: list[int],
-        reception: Reception | None,
+        gateway: Gateway | None,
         adapter: Connection | None,
     ) -> None:
         self.plan, self.supervision, self.signals = supervision.plan, supervision, signals
-        self.out, self.err, self.connect, self.reception = out, err, connect, reception
+        self.out, self.err, self.connect, self.gateway = out, err, connect, gateway
+        self.reception = gateway.reception if gateway else None
+        self.starting: dict[Process, int] = {}  # the pipes on which processes will tell their endpoints
         self.link: SchedulerLink | None = None
         self.children: dict[Process, subprocess.Popen[bytes]] = {}  # the latest process in each place
         self.started: list[subprocess.Popen[bytes]] = []  # all of them, with those that were replaced
@@ -161,13 +165,13 @@ class _Launch:
         except OSError as error:
             raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
 
-    def run(self, endpoint: str) -> int:
-        """Run the job to its end; return its scheduler's port. `endpoint`: the scheduler's, if it runs elsewhere."""
+    def run(self, endpoint: str) -> None:
+        """Run the job to its end. `endpoint`: the scheduler's, if it runs elsewhere."""
         try:
             if endpoint:
                 self._start_others(endpoint)
             else:
-                self._start_scheduler()
+                self._start(SCHEDULER)
             while self.supervision.phase is not Phase.OVER:
                 self._wait(TICK)
                 self._look()
@@ -184,38 +188,56 @@ class _Launch:
                     f"stores:\n  torchrun --nproc-per-node {self.plan.workers} --no-python "
                     f"{shlex.join(self.plan.command)}"
                 )
-        return self.port
+        if self.supervision.losses and not self.supervision.again:
+            self._say(self.supervision.losses)
 
     # --- starting -------------------------------------------------------------------------------------------------
 
-    def _start_scheduler(self) -> None:
+    def _start(self, process: Process) -> None:
+        """Start a process. The scheduler, and servers behind a gateway, tell their endpoint through a pipe."""
+        if process != SCHEDULER and not (self.gateway and process.role is Role.SERVER):
+            self._spawn(process)
+            return
         reading, writing = os.pipe()
         try:
-            self._start(SCHEDULER, ("--ready-fd", str(writing)), (writing,))
+            self._spawn(process, ("--ready-fd", str(writing)), (writing,))
         finally:
             os.close(writing)
-        self.selector.register(reading, selectors.EVENT_READ, lambda: self._read_endpoint(reading))
+        self.starting[process] = reading
+        self.selector.register(reading, selectors.EVENT_READ, partial(self._read_endpoint, process))
 
-    def _read_endpoint(self, reading: int) -> None:
-        """The scheduler has told its endpoint in one line, or it has ended, which `_look` sees."""
-        endpoint = os.read(reading, 4096).decode(errors="replace").strip()
-        self.selector.unregister(reading)
-        os.close(reading)
-        if not endpoint:
+    def _read_endpoint(self, process: Process) -> None:
+        """A process has told its endpoint in one line, or it has ended, which `_look` sees."""
+        endpoint = os.read(self.starting[process], 4096).decode(errors="replace").strip()
+        self._stop_reading(process)
+        if not endpoint or endpoint.startswith("ipc://"):  # the second with KVSTORE_TRANSPORT=ipc
             return
         port = endpoint.rpartition(":")[2]
         if not port.isdigit():
-            self._act(
-                self.supervision.failed(f"expected a port from the scheduler, got {endpoint!r}", time.monotonic())
-            )
+            who = "the scheduler" if process == SCHEDULER else process
+            self._act(self.supervision.failed(f"expected a port from {who}, got {endpoint!r}", time.monotonic()))
+            return
+        if self.gateway:
+            self.gateway.add(process, int(port))
+        if process != SCHEDULER or self.link is not None:  # or it replaces a failed one
             return
         self.port = int(port)
         self._say(f"{self.plan.summary}; scheduler at {self.plan.host}:{port}")
         if self.reception and self.supervision.phase is Phase.STARTING:
             self.reception.guests.open(self.plan)
             if self.reception.guests.running < self.plan.elsewhere:
-                self._say(self.plan.invitation(self.port, self.reception.port, os.environ))
+                self._say(self.plan.invitation(os.environ))
         self._start_others(endpoint)
+
+    def _stop_reading(self, process: Process) -> None:
+        if (reading := self.starting.pop(process, None)) is not None:
+            self.selector.unregister(reading)
+            os.close(reading)
+
+    def _remove_route(self, process: Process) -> None:
+        self._stop_reading(process)
+        if self.gateway:
+            self.gateway.remove(process)
 
     def _start_others(self, endpoint: str) -> None:
         for process in self.plan.others:
@@ -228,7 +250,7 @@ class _Launch:
                 self.selector.register(self.adapter, selectors.EVENT_READ, partial(self._hear_adapter, self.adapter))
                 self._answer_adapter(self.adapter)
 
-    def _start(self, process: Process, more: Iterable[str] = (), fds: tuple[int, ...] = ()) -> None:
+    def _spawn(self, process: Process, more: Iterable[str] = (), fds: tuple[int, ...] = ()) -> None:
         pipe = subprocess.PIPE if self.plan.prefixed else None
         terminal = environment_of(progress="bar") if self.err.colour else {}  # the child sees only a pipe
         if process == SCHEDULER and self.plan.page is not None:
@@ -282,6 +304,7 @@ class _Launch:
         ends = [(process, exit_code(self.children[process])) for process in self.supervision.alive]
         # Of those that ended together, one that was killed is the cause rather than one that complained about it.
         for process, code in sorted(((p, c) for p, c in ends if c is not None), key=lambda end: end[1]):
+            self._remove_route(process)
             if (process, code) == (SCHEDULER, 0):
                 self._states()  # it may have given up processes that have not ended
             left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == State.LEFT
@@ -289,6 +312,7 @@ class _Launch:
         if self.reception:
             for guest, told in self.reception.receive():
                 self._ended_elsewhere(self.reception.guests, guest, told, now)
+            self._act(map(Say, self.reception.guests.take_news()))
             self.supervision.guests = self.reception.guests.running
         self._act(self.supervision.tick(now))
 
@@ -357,8 +381,7 @@ class _Launch:
                     return dict.fromkeys(range(self.plan.workers), State.JOINING)
                 states = {p.rank: p.state for p in status.processes if p.role is Role.WORKER}
                 self.supervision.outcome = states if self.link.last_status else None
-                lost = [Process(p.role, p.rank) for p in status.processes if p.state == State.LOST]
-                self.supervision.lost_servers = [process for process in lost if process.role is Role.SERVER]
+                self.supervision.hear_status(status.processes)
                 return states
         return {}
 
@@ -387,6 +410,8 @@ class _Launch:
         """End what is left of the job, and show the rest of its output."""
         if self.plan.share and self.link and self.supervision.exit_code:
             self.link.ask(HANDOVER)  # its answer shows that it has passed on which servers are lost
+        for process in {*self.children, *self.starting}:
+            self._remove_route(process)
         job, groups = self.mark, [child.pid for child in self.started]
         hurries = self.supervision.kills or self.supervision.phase is not Phase.OVER  # or an exception is on its way
         known = {self.children[process].pid for process in self.supervision.alive}

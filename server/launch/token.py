@@ -1,7 +1,7 @@
 """The token by which a worker on another machine joins a job that `launch` started.
 
 It carries the variables that the workers of a job have in common, and can set nothing else: a forged token cannot make
-a worker run code. After `gradkv2_` come, in base64url, the values of `_ALWAYS`, NAME=value for each other variable, all
+a worker run code. After `gradkv3_` come, in base64url, the values of `_ALWAYS`, NAME=value for each other variable, all
 with NUL between them, and the CRC-32 of this.
 """
 
@@ -15,15 +15,16 @@ from collections.abc import Mapping
 from kvstore.config import ENVIRONMENT, GOSSIP_PREFIX
 from kvstore.errors import ConfigError
 
-PREFIX = "gradkv2_"  # its number is the version of the form
-LAUNCHER_PORT = "LAUNCHER_PORT"  # for `join` itself, not for its worker
-_ALWAYS = (
-    *(ENVIRONMENT[name] for name in ("root_uri", "root_port", "num_workers", "num_servers", "secret", "join_timeout")),
-    LAUNCHER_PORT,
+PREFIX = "gradkv3_"  # its number is the version of the form
+_ALWAYS = tuple(
+    ENVIRONMENT[name] for name in ("root_uri", "root_port", "num_workers", "num_servers", "secret", "join_timeout")
 )
-"""In every token, and without their names, so that it fits into one line."""
-_OF_MACHINE = ("interface", "node_host", "bind_host", "port", "transport", "trace")  # a trace can overwrite a file
-_OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
+"""In every token, and without their names, so that it fits into one line. The address is the launcher's gateway."""
+_OF_MACHINE = (
+    *("interface", "node_host", "bind_host", "port", "gateway_port", "proxy", "transport"),
+    "trace",  # it can overwrite a file
+)
+_OF_PROCESS = ("role", "worker_id", "server_id", "local_rank", "gateway")
 _OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers")  # an import runs code
 _NEVER = tuple(ENVIRONMENT[name] for name in (*_OF_PROCESS, "job", "resume", *_OF_MACHINE, *_OF_SUPERVISOR))
 """What differs between processes or machines, or changes when the job starts again."""
@@ -44,9 +45,10 @@ def read_token(text: str) -> dict[str, str]:
     """
     text = text.strip()
     if not text.startswith(PREFIX):
-        if re.match(r"gradkv\d+_", text):
+        if other := re.match(r"gradkv\d{1,4}_", text):
             raise ConfigError(
-                "the token is from a different version: install the same version of gradkv on all machines"
+                f"the token is from a different version: it starts with {other[0]}, and this version reads {PREFIX}. "
+                "Install the same version of gradkv on all machines"
             )
         raise ConfigError(f"this is not a join token, which starts with {PREFIX}: {_ADVICE}")
     try:

@@ -189,15 +189,55 @@ def test_launch_options(planned: list[Plan]) -> None:
 
 def test_a_launch_with_workers_elsewhere_listens_for_them(planned: list[Plan], monkeypatch: pytest.MonkeyPatch) -> None:
     """With a secret of its own, unless the user has set one or wants none."""
-    monkeypatch.setattr("kvstore.network.addresses.outward_host", lambda config: f"address of {config.interface}")
+    monkeypatch.setattr("kvstore.network.addresses.outward_host", lambda config: {"eth7": "10.7.0.1"}[config.interface])
     start = ["launch", "-n", "2", "--remote-workers", "1", "--interface", "eth7"]
     for options in ([], ["--host", "10.0.0.1"], ["--insecure"], ["--env", "KVSTORE_SECRET=chosen by the user"]):
         run(*start, *options, sys.executable)
     run(*start, sys.executable, KVSTORE_SECRET="inherited by all processes")
-    assert [plan.host for plan in planned] == ["address of eth7", "10.0.0.1", *["address of eth7"] * 3]
+    assert [plan.public.host for plan in planned] == ["10.7.0.1", "10.0.0.1", *["10.7.0.1"] * 3]
     first, second, *others = (plan.env.get("KVSTORE_SECRET") for plan in planned)
     assert first and second and first != second and len(first) > 20
     assert others == [None, "chosen by the user", None]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--host 127.0.0.2 --port 9091", ("127.0.0.2", 9091, "127.0.0.2", 9091)),
+        ("--host 203.0.113.7:9091", ("203.0.113.7", 9091, "", 9091)),
+        ("--host [2001:db8::7]:40122 --port 9091", ("2001:db8::7", 40122, "", 9091)),
+        ("--host 203.0.113.7:80 --env KVSTORE_BIND_HOST=127.0.0.2", ("203.0.113.7", 80, "127.0.0.2", 80)),
+        ("--host 0.0.0.0:80 --env DMLC_NODE_HOST=203.0.113.7", ("203.0.113.7", 80, "0.0.0.0", 80)),
+        ("--port 9091 --env DMLC_NODE_HOST=203.0.113.7", ("203.0.113.7", 9091, "", 9091)),
+    ],
+)
+def test_what_remote_workers_dial_and_where_launch_listens(planned, options, expected):
+    run("launch", "-n", "2", "--remote-workers", "1", *options.split(), sys.executable)
+    ((host, public),) = [(plan.host, plan.public) for plan in planned]
+    assert (host, (public.host, public.dialed_port, public.listen_host, public.listen_port)) == ("127.0.0.1", expected)
+
+
+def test_a_port_in_the_host_of_a_local_job(planned):
+    run("launch", "-n", "1", "--host", "localhost:9091", sys.executable)
+    assert [(plan.host, plan.port) for plan in planned] == [("localhost", 9091)]
+    result = run("launch", "-n", "1", "--host", "localhost:9091", "--port", "80", sys.executable)
+    assert "a mapped port needs --remote-workers" in clean(result, 2)
+
+
+def test_calls_outlast_the_outages_that_a_job_with_remote_workers_survives(planned):
+    start = ["launch", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.1"]
+    results = [
+        run(*start, sys.executable),
+        run(*start, sys.executable, KVSTORE_DEAD_AFTER="5min"),
+        run(*start, "--timeout", "60", sys.executable, KVSTORE_DEAD_AFTER="5min"),
+    ]
+    assert [plan.env.get("KVSTORE_TIMEOUT") for plan in planned] == [None, "600.0", "60"]
+    assert ["raise --timeout" in result.stderr for result in results] == [False, False, True]
+
+
+def test_a_launch_within_a_job_does_not_inherit_its_remote_workers(planned):
+    run("launch", "-n", "2", sys.executable, KVSTORE_JOB="outer", KVSTORE_REMOTE_WORKERS="1")
+    assert [plan.elsewhere for plan in planned] == [0]
 
 
 def test_the_dashboard_is_on_unless_turned_off(planned: list[Plan]) -> None:

@@ -20,23 +20,24 @@ from click.testing import CliRunner
 from kvstore.config import Config
 from kvstore.network.messages import Orders
 from kvstore.network.wire import Wire
-from kvstore.network.zmq import ZmqTransport
 from kvstore.server.cli import cli
+from kvstore.server.launch.address import PublicAddress
+from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.token import write_token
 
 JOB = {
     "DMLC_PS_ROOT_URI": "10.0.0.1", "DMLC_PS_ROOT_PORT": "9091", "DMLC_NUM_WORKER": "4", "DMLC_NUM_SERVER": "2",
     "KVSTORE_SECRET": "known to the job alone", "KVSTORE_JOIN_TIMEOUT": "900",
 }  # fmt: skip
-TOKEN = write_token({**JOB, "LAUNCHER_PORT": "9092"})
-Ran = list[tuple[tuple[str, ...], dict[str, str], int]]
+TOKEN = write_token(JOB)
+Ran = list[tuple[tuple[str, ...], dict[str, str]]]
 
 
 @pytest.fixture
 def ran(monkeypatch: pytest.MonkeyPatch) -> Ran:
     """What would have been run."""
     found: Ran = []
-    monkeypatch.setattr("kvstore.server.launch.join.join", lambda *arguments: found.append(arguments[:3]))
+    monkeypatch.setattr("kvstore.server.launch.join.join", lambda *arguments: found.append(arguments[:2]))
     return found
 
 
@@ -50,9 +51,9 @@ def test_the_command_gets_the_settings_of_the_job(source: str, ran: Ran) -> None
         cli, ["join", argument, *dashes, "true", "--lr", "1", "--"], env=outer, input=f"{TOKEN}\n"
     )
     assert result.exit_code == 0, result.output
-    ((command, environment, port),) = ran
-    assert (port, command) == (9092, ("true", "--lr", "1", "--"))
-    assert environment.items() >= {**JOB, "DMLC_ROLE": "worker", "HERE": "kept"}.items()
+    ((command, environment),) = ran
+    assert command == ("true", "--lr", "1", "--")
+    assert environment.items() >= {**JOB, "DMLC_ROLE": "worker", "KVSTORE_GATEWAY": "1", "HERE": "kept"}.items()
     assert not {"DMLC_WORKER_ID", "KVSTORE_JOB", "KVSTORE_TOKEN"} & environment.keys()
 
 
@@ -62,6 +63,9 @@ def test_the_command_gets_the_settings_of_the_job(source: str, ran: Ran) -> None
         ((TOKEN[:-9], "--", "true"), "the token is corrupt or incomplete"),
         ((TOKEN, "--"), "no command to run"),
         ((TOKEN, "no-such-program"), "cannot run 'no-such-program': not found"),
+        (("--address", "a:b", TOKEN, "true"), "--address 'a:b' is not an address"),
+        (("--proxy", "http://127.0.0.1:1", TOKEN, "true"), "socks5://HOST:PORT"),
+        ((TOKEN, "--proxy", "socks5://127.0.0.1:1", "--", "true"), "options go before the token"),
     ],
 )
 def test_refusals(arguments: tuple[str, ...], text: str) -> None:
@@ -72,19 +76,12 @@ def test_refusals(arguments: tuple[str, ...], text: str) -> None:
 WORKER = """
 import json
 import numpy as np
-import psutil
 import kvstore
 
 with kvstore.create("dist_sync") as kv:
     kv.init("w", np.zeros(100_000, np.float32))
     total = kv.pushpull("w", np.full(100_000, 10.0 ** kv.rank, np.float32))
-    connections = psutil.Process().net_connections("tcp")
-    print("told", json.dumps({
-        "rank": kv.rank,
-        "sums": np.unique(total).tolist(),
-        "listens": any(one.status == psutil.CONN_LISTEN for one in connections),
-        "connected to": [one.raddr.ip for one in connections if one.raddr],
-    }), flush=True)
+    print("told", json.dumps([kv.rank, np.unique(total).tolist()]), flush=True)
 """
 
 
@@ -105,7 +102,7 @@ def job(program: str, *options: str) -> Iterator[tuple[subprocess.Popen[str], su
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     launch = [*server, "launch", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.2", *options, *worker]
     with subprocess.Popen(launch, **pipes) as launcher:
-        join = [*server, "join", read_until(launcher, r"gradkv2_\S+"), *worker]
+        join = [*server, "join", read_until(launcher, r"gradkv3_\S+"), *worker]
         with subprocess.Popen(join, env={**os.environ, "KVSTORE_TRANSPORT": "tcp"}, **pipes) as joined:
             try:
                 yield launcher, joined
@@ -119,8 +116,7 @@ def test_a_worker_joins_by_the_printed_command() -> None:
         outputs = [process.communicate(timeout=60)[0] for process in (launcher, joined)]
     assert (launcher.returncode, joined.returncode) == (0, 0), outputs
     here, there = (json.loads(text.partition("told ")[2].splitlines()[0]) for text in outputs)
-    assert (here["rank"], here["sums"]) == (0, [11.0])
-    assert there == {"rank": 1, "sums": [11.0], "listens": False, "connected to": ["127.0.0.2"] * 2}
+    assert (here, there) == ([0, [11.0]], [1, [11.0]])
 
 
 WAITS = """
@@ -148,7 +144,7 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
         joined,
     ):
         assert read_until(joined, "told.*") == "told 1 False 0 [-6.]"
-        assert "gradkv2_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
+        assert "gradkv3_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
         child(joined, "worker").kill()
         assert read_until(joined, "told.*") == "told 1 True 3 [-6.]"
         child(launcher, "server").terminate()  # which lets it finish its snapshot
@@ -161,10 +157,10 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
     assert all("interrupted at <string>" in text and "Traceback" not in text for text in (here, there)), here + there
 
 
-def test_restarts_are_refused_if_no_worker_could_read_the_snapshots() -> None:
-    options = ["-n", "2", "--remote-workers", "2", "--max-restarts", "1", "--host", "127.0.0.2"]
+def test_a_checkpoint_interval_is_refused_if_no_worker_could_read_the_checkpoints() -> None:
+    options = ["-n", "2", "--remote-workers", "2", "--max-restarts", "1", "--checkpoint-every", "2"]
     result = CliRunner().invoke(cli, ["launch", *options, "--", "true"])
-    assert result.exit_code == 2 and "lower --remote-workers" in result.stderr
+    assert result.exit_code == 2 and "needs a --checkpoint-dir" in result.stderr
 
 
 @pytest.mark.parametrize(
@@ -177,13 +173,17 @@ def test_a_tool_takes_no_place(command: str, is_tool: bool, ran: Ran, monkeypatc
 
 
 OUTLIVES_THE_SCHEDULER = """
-import contextlib, os, socket, time
+import contextlib
 import kvstore
+from kvstore.config import read_config
+from kvstore.network.addresses import scheduler_endpoint
+from kvstore.server.status.ask import ask_status
 
 with contextlib.suppress(ZeroDivisionError), kvstore.create("dist_sync"):
     1 / 0
-while socket.socket().connect_ex(("127.0.0.2", int(os.environ["DMLC_PS_ROOT_PORT"]))) == 0:
-    time.sleep(0.05)
+with contextlib.suppress(kvstore.KVStoreError):
+    while ask_status(scheduler_endpoint(read_config()), 2.0, config=read_config()):
+        pass
 raise SystemExit(7)
 """
 
@@ -194,20 +194,21 @@ raise SystemExit(7)
 def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str) -> None:
     with job(OUTLIVES_THE_SCHEDULER, "-n", workers) as (launcher, joined):
         here, _ = (process.communicate(timeout=30)[0] for process in (launcher, joined))
-    assert here.splitlines()[-1] == f"kvstore-server: {verdict}"
+    assert here.splitlines()[-2] == f"kvstore-server: {verdict}"
+    assert here.splitlines()[-1].startswith("kvstore-server: the job lost worker 0 on ")
     assert (launcher.returncode, joined.returncode) == (code, 7)
 
 
 def test_a_hostile_launcher_sets_no_other_variable() -> None:
-    with closing(ZmqTransport(Config(secret=JOB["KVSTORE_SECRET"]))) as launcher:
-        port = launcher.bind("tcp://127.0.0.1:0").rpartition(":")[2]
-        token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "LAUNCHER_PORT": port})
+    with closing(Gateway(PublicAddress(), Config(secret=JOB["KVSTORE_SECRET"]))) as gateway:
+        launcher, port = gateway.reception._transport, str(gateway.address.listen_port)
+        token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": port})
         command = [sys.executable, "-m", "kvstore.server", "join", token, "true"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as joined:
             node = next(node for _ in range(30) for node, _ in launcher.receive(1.0))
             launcher.send(node, Wire().encode(Orders(run=1, resume="\0LD_PRELOAD=x.so")))
             try:
-                assert joined.communicate(timeout=30)[1] == "kvstore-server: cannot run 'true': embedded null byte\n"
+                assert joined.communicate(timeout=30)[1].endswith(": cannot run 'true': embedded null byte\n")
             finally:
                 joined.kill()
 

@@ -72,7 +72,7 @@ def test_servers_see_none_unless_they_are_given_one():
 
 def test_a_launcher_without_workers_needs_no_gpu():
     plan = Plan(command=("true",), workers=2, servers=1, elsewhere=2, gpus=gpus.Gpus(per_worker=1))
-    assert "join --gpus-per-worker 1 gradkv2_" in plan.invitation(1, 2, {})
+    assert "join --gpus-per-worker 1 gradkv3_" in plan.invitation({})
 
 
 def test_the_local_rank_of_a_worker_that_was_started_by_hand(monkeypatch):

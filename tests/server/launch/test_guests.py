@@ -92,3 +92,27 @@ def test_local_ranks_count_on_each_machine_and_a_replacement_gets_the_free_one()
     guests.dismiss(guests.by_node["c"], vacant=True)
     guests.hear("e", Attend(machine="far"))
     assert (orders(guests)[-1].rank, orders(guests)[-1].local_rank) == (4, 1)
+
+
+def test_users_hear_of_arrivals_and_outages_once():
+    guests = arrived("")
+    guests.hear("a", Attend(machine="laptop 4f2e-boot-id", round_trip=0.1504))
+    for _ in range(8):
+        guests.tick(1.0)
+    for _ in range(2):
+        guests.hear("a", Attend(run=1))
+    assert guests.take_news() == [
+        "worker 1 on laptop has joined; round trip 150 ms",
+        "worker 1 on laptop has not responded for 5 s: its link or its machine is down",
+        "worker 1 on laptop is back after 8 s",
+    ]
+    assert guests.take_news() == []
+
+
+def test_the_launcher_waits_for_a_guest_until_it_leaves_or_is_given_up():
+    guests = arrived("ab")
+    guests.hear("a", Attend(leaves=True))
+    for _ in range(11):
+        assert guests.responding
+        guests.tick(1.0)
+    assert not guests.responding

@@ -11,6 +11,7 @@ from msgspec import structs
 
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
 from kvstore.errors import ConfigError
+from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan, variables
 from kvstore.server.launch.token import read_token
@@ -100,18 +101,40 @@ def test_programs() -> None:
 
 
 def test_workers_elsewhere_belong_to_the_job_and_are_not_started_here() -> None:
-    made = plan(elsewhere=1, env={"KVSTORE_SECRET": "known to the job alone"})
+    made = plan(
+        elsewhere=1,
+        public=PublicAddress("example.org", 40122, "", 9091),
+        env={"KVSTORE_SECRET": "known to the job alone"},
+    )
     assert [str(process) for process in made.others] == ["server 0", "server 1", "worker 0", "worker 1"]
     assert made.summary == "starting 2 workers and 2 servers"
     assert plan(elsewhere=3).summary == "starting 2 servers"
-    first, second, _ = made.invitation(4711, 4712, {}).splitlines()
+    first, second, _ = made.invitation({}).splitlines()
     assert first == "waiting up to 900 s for 1 worker from other machines. Start each one with"
     _, command, token, _, *program = shlex.split(second)
     assert (command, program) == ("join", [sys.executable, "-c", "pass"])
     local = read_config(made.environment(Process(Role.WORKER, 0), 4711, {}))
-    assert read_config(read_token(token)) == structs.replace(local, worker_id=None, local_rank=None, job="")
+    assert (local.root_uri, local.root_port, local.remote_workers) == ("127.0.0.1", 4711, 1)
+    assert read_config(read_token(token)) == structs.replace(
+        local, root_uri="example.org", root_port=40122, remote_workers=0, worker_id=None, local_rank=None, job=""
+    )
     assert (local.num_workers, local.join_timeout, local.secret) == (3, 900.0, "known to the job alone")
-    assert "up to 5 s" in made.invitation(4711, 4712, {"KVSTORE_JOIN_TIMEOUT": "5"})
+    assert "up to 5 s" in made.invitation({"KVSTORE_JOIN_TIMEOUT": "5"})
+
+
+def test_behind_a_gateway_only_gossip_workers_listen_beyond_loopback():
+    given = {"DMLC_NODE_HOST": "10.0.0.2", "DMLC_INTERFACE": "eth0", "KVSTORE_BIND_HOST": "::", "KVSTORE_PROXY": "p"}
+    for process in (SCHEDULER, SERVER, Process(Role.WORKER, 0)):
+        assert not given.keys() & plan(elsewhere=1, server_env=given).environment(process, 1, given).keys()
+
+    def gossip(public, process=WORKER, **inherited):
+        found = plan(elsewhere=1, gossip=True, servers=0, public=public).environment(process, 1, inherited)
+        return found.get("DMLC_NODE_HOST"), found.get("KVSTORE_BIND_HOST")
+
+    direct, mapped = PublicAddress("10.0.0.2", 0, "10.0.0.2"), PublicAddress("example.org", 0, "")
+    assert (gossip(direct), gossip(mapped)) == (("10.0.0.2", "10.0.0.2"), ("example.org", "0.0.0.0"))
+    assert gossip(mapped, DMLC_NODE_HOST="10.8.0.1") == ("10.8.0.1", None)
+    assert gossip(mapped, SCHEDULER) == (None, None)
 
 
 def test_gossip_job_has_no_servers() -> None:

@@ -1,0 +1,120 @@
+"""The one address at which remote workers reach a launcher: what they dial, and where the launcher listens."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import re
+import socket
+from contextlib import suppress
+from dataclasses import dataclass
+
+from kvstore.errors import AddressError, ConfigError
+from kvstore.network import addresses
+from kvstore.server.observe.web import LOOPBACK
+from kvstore.terms import Role
+
+_ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]+)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?")
+
+
+def split_address(text: str, option: str) -> tuple[str, int]:
+    """Return the host, without brackets, and the port of 'HOST', 'HOST:PORT' or '[IPV6]:PORT'; 0 for no port.
+
+    Raises ConfigError, which names the `option`.
+    """
+    text = text.strip()
+    if _numeric(text) is not None:
+        return text, 0
+    found = _ADDRESS.fullmatch(text)
+    if not found or not 0 < int(found["port"] or 1) < 1 << 16 or (found["ipv6"] and _numeric(found["ipv6"]) is None):
+        raise ConfigError(
+            f"{option} {text!r} is not an address; examples: 203.0.113.7:9091, example.org:9091, [2001:db8::7]:9091"
+        )
+    return found["ipv6"] or found["host"], int(found["port"] or 0)
+
+
+def join_address(host: str, port: int) -> str:
+    """('::1', 80) -> '[::1]:80'."""
+    return addresses.join_tcp(host, str(port)).removeprefix("tcp://")
+
+
+def is_unspecified(host: str) -> bool:
+    """Return whether `host` is 0.0.0.0 or ::, which can be listened on but not dialed."""
+    return (numeric := _numeric(host)) is not None and numeric.is_unspecified
+
+
+def local_address(host: str) -> str:
+    """Return the numeric address of `host` if it belongs to this machine, else ''.
+
+    A name that resolves to loopback only here, as the machine's own name often does, does not count.
+    """
+    with suppress(AddressError, OSError):
+        numeric = addresses.resolve(host, Role.SCHEDULER)
+        family, kind, _, _, address = socket.getaddrinfo(numeric, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+        if addresses.is_loopback(host) or not addresses.is_loopback(numeric):
+            return numeric
+    return ""
+
+
+@dataclass(frozen=True)
+class PublicAddress:
+    """Where remote workers connect.
+
+    host, port: what they dial. The host need not be local, and the port may be mapped to `listen_port`; 0: the same.
+    listen_host, listen_port: where the launcher listens; '' for all interfaces, 0 for any free port.
+    """
+
+    host: str = LOOPBACK
+    port: int = 0
+    listen_host: str = LOOPBACK
+    listen_port: int = 0
+
+    def __str__(self) -> str:
+        return join_address(self.host, self.dialed_port)
+
+    @property
+    def dialed_port(self) -> int:
+        return self.port or self.listen_port
+
+    def listen(self) -> socket.socket:
+        """Return a listening socket. Raises AddressError."""
+        try:
+            if self.listen_host in ("", "::") and socket.has_dualstack_ipv6():
+                return socket.create_server(("", self.listen_port), family=socket.AF_INET6, dualstack_ipv6=True)
+            numeric = addresses.resolve(self.listen_host or "0.0.0.0", Role.SCHEDULER, "KVSTORE_BIND_HOST")
+            family, _, _, _, address = socket.getaddrinfo(numeric, self.listen_port, type=socket.SOCK_STREAM)[0]
+            return socket.create_server(address, family=family)
+        except OSError as error:
+            where = join_address(self.listen_host or "0.0.0.0", self.listen_port)
+            trouble = {
+                errno.EADDRINUSE: "in use. Choose another --port, or stop the process that is using it, which may be "
+                "an earlier launch",
+                errno.EADDRNOTAVAIL: "not a local address. Change or unset KVSTORE_BIND_HOST",
+                errno.EACCES: "this port needs privileges. Choose a --port above 1023, and map the public port to it",
+            }.get(error.errno or 0, str(error))
+            raise AddressError(f"cannot listen on {where}: {trouble}", address=where) from error
+
+    @property
+    def advice(self) -> str:
+        """Tell users which port has to be reachable, and from where this address cannot be."""
+        if (self.host, self.dialed_port) == (self.listen_host, self.listen_port):
+            text = f"Only one TCP port has to be reachable: {self}"
+        else:
+            text = f"Only one TCP port has to be reachable: {self} must lead to port {self.listen_port} of this machine"
+        if addresses.is_loopback(self.host):
+            return f"{text}. That is a loopback address, so other machines need an ssh tunnel to it"
+        if (numeric := _numeric(self.host)) is not None and not numeric.is_global:
+            return (
+                f"{text}. That is a private address. For workers outside this network or VPN, forward a public port to "
+                "this machine and pass --host PUBLIC_ADDRESS:PORT"
+            )
+        return text
+
+
+def _numeric(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:  # a name
+        return None

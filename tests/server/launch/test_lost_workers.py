@@ -1,0 +1,48 @@
+"""The last line of a launch with remote workers names those that the job lost."""
+
+from __future__ import annotations
+
+import signal
+
+from kvstore.network.messages import ProcessStatus
+from kvstore.server.launch.output import Process
+from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.supervision import Supervision
+from kvstore.terms import Role
+
+
+def job():
+    """Worker 0 is local, and workers 1 and 2 are remote."""
+    supervision = Supervision(Plan(command=("true",), workers=3, servers=1, elsewhere=2, min_workers=1))
+    for process in (Process(Role.SCHEDULER, 0), *supervision.plan.others):
+        supervision.started(process, 0.0)
+    supervision.running()
+    return supervision
+
+
+def status(*states):
+    return [ProcessStatus(Role.WORKER, rank, state, 0.0, "", f"host{rank}", 7) for rank, state in enumerate(states)]
+
+
+def test_each_is_named_with_its_host_and_the_cause():
+    supervision = job()
+    supervision.failed_elsewhere(Process(Role.WORKER, 1), -9, 1.0)
+    supervision.failed_elsewhere(Process(Role.WORKER, 2), 1, 2.0, was_cut_off=True)
+    supervision.hear_status(status("left", "lost", "lost"))
+    assert supervision.losses == (
+        "the job lost worker 1 on host1, which was killed by SIGKILL; worker 2 on host2, which stopped responding"
+    )
+
+
+def test_a_worker_that_was_replaced_is_not_named():
+    supervision = job()
+    supervision.hear_status(status("active", "lost", "active"))
+    supervision.hear_status(status("left", "left", "left"))
+    assert supervision.losses == ""
+
+
+def test_workers_that_end_because_the_job_is_stopped_are_not_named():
+    supervision = job()
+    supervision.signalled(signal.SIGINT, 1.0)
+    supervision.hear_status(status("lost", "lost", "lost"))
+    assert supervision.losses == ""
