@@ -269,7 +269,7 @@ def test_hostile_peers_cannot_take_names_memory_or_the_socket(make: Make, raw: C
     config = Config(root_uri="127.0.0.1", chunk_elements=64)
     server, worker = pair(make, config)
     server.connect("scheduler", make().bind("tcp://127.0.0.1:0"))
-    endpoint = worker._endpoints["server-0"]
+    endpoint = worker._links.destination("server-0")[0]
     impostor = raw(endpoint, b"scheduler")
     impostor.send(b"trust me")
     assert collect(server, 1)[0][0] == b"scheduler".hex()
