@@ -7,7 +7,8 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any
 
 from kvstore.config import Config
@@ -23,8 +24,8 @@ log = logging.getLogger("kvstore")
 
 GRACE = 5.0
 """Seconds a caller waits beyond an operation's own deadline, which the worker's thread enforces."""
-WAVE = 16
-"""Messages with values that are on the way at once, where a key is assigned, saved or loaded."""
+WAVE = 8
+"""Messages with values that are sent together, where keys are assigned, saved or loaded. Two waves are in flight."""
 KEPT_ERRORS = 16
 """Failed pushes that are remembered at most."""
 
@@ -259,11 +260,26 @@ class Calls:
         return [request.answer for request in requests if request.answer is not None]
 
     def run_in_waves(self, what: str, requests: Iterable[Request]) -> list[Answer]:
-        """Run requests that are made one after another, `WAVE` at once, so that not all of them take up memory."""
-        source, answers = iter(requests), list[Answer]()
-        while wave := list(itertools.islice(source, WAVE)):
-            answers += self.run(what, wave)
-        return answers
+        return list(self.in_waves(what, requests))
+
+    def in_waves(self, what: str, requests: Iterable[Request]) -> Generator[Answer]:
+        """Yield the answers to requests that are made one after another, so that not all of them take up memory.
+
+        A wave is sent before the answers to the previous one are awaited, so a long link does not idle between them.
+        """
+        source = iter(requests)
+        waves: deque[tuple[list[Request], Handle]] = deque()
+        try:
+            while True:
+                while len(waves) < 2 and (wave := list(itertools.islice(source, WAVE))):
+                    waves.append((wave, self.start(what, wave)))
+                if not waves:
+                    return
+                self.wait(waves[0][1])
+                yield from [request.answer for request in waves.popleft()[0] if request.answer is not None]
+        finally:
+            for _, handle in waves:
+                handle.give_up()
 
     def wait(self, handle: Handle, longer: float = 0.0) -> Any:
         """Wait for an operation. The worker's thread ends it at its deadline; the limit here is for a stuck thread."""

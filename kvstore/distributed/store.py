@@ -31,7 +31,7 @@ from kvstore.distributed.report import Reporter
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
 from kvstore.distributed.saving.checkpoint import DistState, check_servers
-from kvstore.distributed.saving.chunk_states import write_key
+from kvstore.distributed.saving.chunk_states import set_values
 from kvstore.distributed.saving.resume import Resumption
 from kvstore.distributed.saving.snapshots import Snapshots
 from kvstore.distributed.settings import JobSettings
@@ -49,7 +49,7 @@ from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.parameters import convert_timeout
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key, Role
-from kvstore.values.arrays import check_outs, host_view
+from kvstore.values.arrays import check_outs
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -62,7 +62,6 @@ from kvstore.values.keys import (
 )
 from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
-from kvstore.values.state import VALUE
 
 
 class DistStore(KVStore):
@@ -214,10 +213,7 @@ class DistStore(KVStore):
         with self._opened():
             self._calls.flush()
             values = self._keys.with_values(pairs, "set_value")
-            with self._calls.showing("sending values", sum(target.nbytes for target, _ in values)):
-                for target, (array,) in values:
-                    arrays = {VALUE: host_view(array, target.key, target.dtype)}
-                    write_key(self._calls, target, arrays, 0 if reset_optimizer else None, target.encoder.earlier)
+            set_values(self._calls, [(target, array) for target, (array,) in values], reset_optimizer)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:
         return lending(lambda: self._push(key, value, priority))

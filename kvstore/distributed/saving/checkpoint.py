@@ -43,7 +43,7 @@ from kvstore.distributed.calls import Calls
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import own_optimizer
-from kvstore.distributed.saving.chunk_states import read_states, write_key
+from kvstore.distributed.saving.chunk_states import KeyState, read_states, write_states
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, MismatchError, PeerLeftError, PeerLostError
 from kvstore.network.messages import Gone
@@ -197,11 +197,7 @@ class DistState:
                     self._settings.restore_optimizer(optimizer)
                 for table, own in own_optimizers(name, checkpoint).items():
                     self._settings.restore_optimizer(own.spec, table)
-                with self._calls.showing("loading keys", self._size()):
-                    for key in self._keys.values():
-                        arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
-                        if arrays or not values:
-                            write_key(self._calls, key, arrays, step, encoders.get(key.key, key.encoder).earlier)
+                self._write_states(checkpoint, encoders, values)
 
         self._together("load", read, unchanged)
         if values:
@@ -230,6 +226,15 @@ class DistState:
     def _read_states(self, values: bool) -> tuple[Checkpoint, dict[Key, set[int]]]:
         with self._calls.showing("saving keys", self._size()):
             return read_states(self._calls, self._keys.values(), values, self._all_here)
+
+    def _write_states(self, checkpoint: Checkpoint, encoders: Mapping[Key, KeyEncoder], values: bool) -> None:
+        def state(key: DistKey) -> KeyState:
+            arrays, step = checkpoint.arrays.get(key.key, {}), checkpoint.steps.get(key.key, 0)
+            return KeyState(key, arrays, step, encoders.get(key.key, key.encoder).earlier)
+
+        keys = list(self._keys.values())
+        with self._calls.showing("loading keys", self._size()):
+            write_states(self._calls, keys, (found for found in map(state, keys) if found.arrays or not values))
 
     def _everything(self) -> Checkpoint:
         """Return all that the servers hold."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+from itertools import islice
+from typing import Any, NamedTuple
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.state import saved_table
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.key import DistKey
+from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Answer, Request
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import streamed_arrays, write_table
@@ -16,9 +19,11 @@ from kvstore.machines.machine import server_address
 from kvstore.network.messages import ReadState, WriteState
 from kvstore.optimizer.spec import spec_from_json
 from kvstore.terms import Key
+from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import as_bytes_view
 from kvstore.values.state import (
     ON_SERVERS,
+    VALUE,
     Arrays,
     from_frames,
     joined,
@@ -38,15 +43,7 @@ def read_states(
         all_here: no worker is out, so all have stopped pushing, and there is no round to wait for.
     """
     checkpoint, rounds = Checkpoint(), {}
-    patience = 0.0 if all_here else PATIENCE
-    for key in keys:
-        try:
-            states = _read_key(calls, key, values, patience)
-        except OperationTimeoutError:
-            if not patience:
-                raise
-            patience = 0.0  # another rank has not come as far as this one, and will not: take what there is
-            states = _read_key(calls, key, values, patience)
+    for key, states in _read_keys(calls, list(keys), values, 0.0 if all_here else PATIENCE):
         if isinstance(key, RowKey):
             arrays, own = streamed_arrays(calls, key, [state for state, _ in states]), states[0][0].optimizer
             checkpoint.tables[key.key] = saved_table(None if own is None else spec_from_json(own))
@@ -63,34 +60,69 @@ def read_states(
     return checkpoint, rounds
 
 
-def _read_key(calls: Calls, key: DistKey, values: bool, patience: float) -> list[Answer]:
-    def request(chunk: int) -> Request:
+def _read_keys(
+    calls: Calls, keys: Sequence[DistKey], values: bool, patience: float
+) -> Iterator[tuple[DistKey, list[Answer]]]:
+    """Yield each key with the states of its chunks. Requests run ahead, so a key does not cost a round trip."""
+
+    def request(key: DistKey, chunk: int) -> Request:
         message = ReadState(
             sequence=0, rank=key.rank, key=key.key, chunk=chunk, values=values,
             round=key.round if patience else 0, timeout=patience,
         )  # fmt: skip
         return Request(server_address(key.server(chunk)), message, size=key.chunk_bytes(chunk))
 
-    return calls.run_in_waves(f"reading the state of key {key.key!r}", map(request, key.chunks))
+    requests, done = (request(key, chunk) for key in keys for chunk in key.chunks), 0
+    try:
+        with closing(calls.in_waves(f"reading the state of {listed(keys)}", requests)) as answers:
+            for key in keys:
+                yield key, list(islice(answers, len(key.chunks)))
+                done += 1
+    except OperationTimeoutError:
+        if not patience:
+            raise
+        # Another rank has not come as far as this one, and will not: take what there is.
+        yield from _read_keys(calls, keys[done:], values, 0.0)
 
 
-def write_key(calls: Calls, key: DistKey, arrays: Arrays, step: int | None, earlier: int | None = None) -> None:
-    """Give the servers those arrays of a key that belong there; see `WriteState`.
+class KeyState(NamedTuple):
+    """What to give the servers of a key: those of its `arrays` that belong there; see `WriteState`.
 
     An optimizer that gets no state starts afresh. Without a step the value alone is set, and nothing else changes.
     `step` counts the optimizer's updates, and `earlier` the rounds of the training that this job has not counted.
     """
-    if isinstance(key, RowKey):
-        write_table(calls, key, arrays, step, earlier)
-        return
-    flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
 
-    def request(chunk: int) -> Request:
-        message = WriteState(
-            sequence=0, rank=key.rank, key=key.key, chunk=chunk, names=list(flats),
-            dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=earlier,
-        )  # fmt: skip
-        frames = [as_bytes_view(flat[key.part(chunk)].copy()) for flat in flats.values()]
-        return Request(server_address(key.server(chunk)), message, frames, size=key.chunk_bytes(chunk))
+    key: DistKey
+    arrays: Arrays
+    step: int | None
+    earlier: int | None = None
 
-    calls.run_in_waves(f"writing the state of key {key.key!r}", map(request, key.chunks))
+
+def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyState]) -> None:
+    """Write the states of some of the `keys`. They are taken one by one, so they may be made as they are needed."""
+
+    def requests() -> Iterator[Request]:
+        for key, arrays, step, earlier in states:
+            if isinstance(key, RowKey):
+                write_table(calls, key, arrays, step, earlier)
+                continue
+            flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
+            for chunk in key.chunks:
+                message = WriteState(
+                    sequence=0, rank=key.rank, key=key.key, chunk=chunk, names=list(flats),
+                    dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=earlier,
+                )  # fmt: skip
+                frames = [as_bytes_view(flat[key.part(chunk)].copy()) for flat in flats.values()]
+                yield Request(server_address(key.server(chunk)), message, frames, size=key.chunk_bytes(chunk))
+
+    calls.run_in_waves(f"writing the state of {listed(keys)}", requests())
+
+
+def set_values(calls: Calls, values: Sequence[tuple[DistKey, Any]], reset_optimizer: bool) -> None:
+    """Replace the values of keys on the servers."""
+    keys, step = [key for key, _ in values], 0 if reset_optimizer else None
+    states = (
+        KeyState(key, {VALUE: host_view(array, key.key, key.dtype)}, step, key.encoder.earlier) for key, array in values
+    )
+    with calls.showing("sending values", sum(key.nbytes for key in keys)):
+        write_states(calls, keys, states)

@@ -25,7 +25,7 @@ from kvstore.checkpoint.state import check_states, filled_encoder, make_dense, o
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.saving.checkpoint import accumulates, unsent_arrays
-from kvstore.distributed.saving.chunk_states import write_key
+from kvstore.distributed.saving.chunk_states import KeyState, write_states
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
@@ -131,20 +131,25 @@ class Resumption:
         )  # fmt: skip
         extents = {key: (made.template.shape, made.dtype) for key, made in self._made.items()}
         check_states(self._name, part, extents, self._optimizer)
-        with self._calls.showing("restoring keys", sum(key.nbytes for key in self._made.values())):
-            self._write_saved(list(part.arrays))
+        keys = list(self._made.values())
+        with self._calls.showing("restoring keys", sum(key.nbytes for key in keys)):
+            self._write(keys, map(self._take_saved, keys))
 
-    def _write_saved(self, names: Sequence[Key]) -> None:
-        for name in names:
-            key, arrays = self._made.pop(name), self._saved.arrays.pop(name)
-            state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
-            # The servers have the value. It travels again only with arrays that are set together with it.
-            self._write(key, state if arrays.keys() == {VALUE, *state} else arrays)
-            if not self._has_pushed:
-                self._restored.append((key, state))
+    def _take_saved(self, key: DistKey) -> Arrays:
+        del self._made[key.key]
+        arrays = self._saved.arrays.pop(key.key)
+        state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
+        if not self._has_pushed:
+            self._restored.append((key, state))
+        # The servers have the value. It travels again only with arrays that are set together with it.
+        return state if arrays.keys() == {VALUE, *state} else arrays
 
-    def _write(self, key: DistKey, arrays: Arrays) -> None:
-        write_key(self._calls, key, arrays, self._saved.steps[key.key], key.encoder.earlier)
+    def _write(self, keys: Sequence[DistKey], arrays: Iterable[Arrays]) -> None:
+        states = (
+            KeyState(key, own, self._saved.steps[key.key], key.encoder.earlier)
+            for key, own in zip(keys, arrays, strict=True)
+        )
+        write_states(self._calls, keys, states)
 
     def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None) -> None:
         """The script has set its optimizer: it goes on with the state and the learning rate that the snapshot has.
@@ -159,8 +164,7 @@ class Resumption:
         if self._optimizer is not None:
             if self._has_pushed or spec.name != self._saved.optimizer_name:
                 return  # a later optimizer begins with fresh state, as in any job
-            for key, state in self._restored:
-                self._write(key, state)
+            self._write([key for key, _ in self._restored], [state for _, state in self._restored])
             if spec.params["learning_rate"] != self._optimizer.spec.params["learning_rate"]:
                 return  # the script has changed the learning rate since, and its choice wins
         self._optimizer = create_optimizer(spec)
@@ -188,7 +192,7 @@ class Resumption:
         check_states(self._name, table.saved, {key.key: (key.template.shape, key.dtype)}, create_optimizer(spec))
         arrays = {name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}
         with self._calls.showing("restoring keys", key.nbytes * len(arrays)):
-            self._write(key, arrays)
+            self._write([key], [arrays])
         table.is_set = True
 
     def _restore_rate(self, spec: OptimizerSpec, saved: OptimizerSpec, key: Key | None = None) -> None:
