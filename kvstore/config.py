@@ -24,6 +24,7 @@ Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=1e9)]
 Duration: TypeAlias = Annotated[Positive, SECONDS.meta]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
 SHORTEST_SECRET = 16
+DEFAULT_CREDIT = 12 << 20
 LONG_MESSAGE = 1 << 30
 """Messages of up to this many bytes are always accepted, since processes may differ in their `message_bytes`."""
 LEVELS = ("debug", "info", "warning", "error", "critical")
@@ -76,7 +77,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     retry: seconds after which a gossip worker resends an unanswered request. Pushes and pulls are resent only after a
         lost connection, and then immediately.
     chunk_elements: the maximum number of elements in a chunk, the unit of encoding and of placement on servers.
-    message_bytes, credit_bytes: the maximum bytes in one message, and in flight between a worker and a server.
+    message_bytes: the maximum bytes in one message.
+    credit_bytes: the maximum bytes in flight between a worker and a server. The default grows with the link's
+        bandwidth-delay product; any other value is fixed.
     queue_bytes: `push` blocks while this many of the worker's bytes are unacknowledged.
     checksum: send a checksum with each array to detect corruption in transit.
     staleness: for asynchronous stores, how many rounds a worker may be ahead (`on_stale` block), or how many server
@@ -124,7 +127,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     retry: Duration = 5.0
     chunk_elements: Annotated[int, msgspec.Meta(ge=64, le=1 << 26, multiple_of=64), ELEMENTS.meta] = 262_144
     message_bytes: Size = 4 << 20
-    credit_bytes: Size = 12 << 20
+    credit_bytes: Size = DEFAULT_CREDIT
     queue_bytes: Size = 256 << 20
     checksum: bool = False
     staleness: Annotated[int, msgspec.Meta(ge=0, le=2**31)] | None = None

@@ -5,6 +5,7 @@ The machine is made of the worker's membership in the job and its session with t
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import socket
@@ -16,7 +17,7 @@ from kvstore.distributed.operation import Operation, Part, Push
 from kvstore.distributed.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.machines.machine import SCHEDULER, Action, Connect, server_address
-from kvstore.machines.member import Member, MemberMachine
+from kvstore.machines.member import Member, MemberMachine, MemberState
 from kvstore.machines.thread import MachineThread
 from kvstore.machines.trace import Timer, Trace
 from kvstore.machines.transfer import Transfer
@@ -26,6 +27,8 @@ from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.terms import Failure, Frame, Role
+
+log = logging.getLogger("kvstore")
 
 
 class WorkerMachine(MemberMachine):
@@ -128,6 +131,7 @@ class WorkerThread(MachineThread[WorkerMachine]):
             config, Role.WORKER, wanted_rank=config.worker_id, pid=os.getpid(), host=socket.gethostname(),
             scheduler=scheduler_endpoint(config),
         )  # fmt: skip
+        self._single_connection: set[str] = set()
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(config, WorkerMachine(config, member, self.trace.step if self.trace else None, in_parallel))
 
@@ -155,4 +159,23 @@ class WorkerThread(MachineThread[WorkerMachine]):
 
     def open(self) -> Transport:
         """Large frames go to servers on this host through shared memory; what a lost connection took is repeated."""
-        return SharedTransport(ZmqTransport(self._config, watch=True), self._config)
+        self.network = ZmqTransport(self._config, watch=True)
+        return SharedTransport(self.network, self._config)
+
+    def check_links(self, network: ZmqTransport) -> None:
+        """Warn once per outage, and let a timeout name the address and the cause."""
+        super().check_links(network)
+        member, session = self.machine.member, self.machine.session
+        if session is None or member.state is not MemberState.ACTIVE:
+            return
+        for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):
+            link = network.link(name)
+            if session.note_link(name, "" if link.connected else link.problem):
+                log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
+            elif link.connected and link.problem and name not in self._single_connection:
+                self._single_connection.add(name)
+                log.warning(
+                    "%s has only one connection to %s, which is slow on a long link: cannot reach its gateway at %s. "
+                    "Set KVSTORE_GATEWAY_PORT for that server to a port that is open",
+                    member.name, name, link.problem,
+                )  # fmt: skip

@@ -18,7 +18,7 @@ from kvstore.errors import AddressError, ClosedError, JoinError, KVStoreError
 from kvstore.machines.interrupts import report_briefly
 from kvstore.machines.loop import Loop
 from kvstore.machines.machine import SCHEDULER, Action
-from kvstore.machines.member import MemberMachine
+from kvstore.machines.member import MemberMachine, silence_limit
 from kvstore.machines.transfer import TransferDisplay
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.security import why_refused
@@ -58,6 +58,9 @@ class MachineThread(Generic[M]):
         self._stop = threading.Event()
         self._failure: BaseException | None = None
         self.machine = machine
+        self.network: ZmqTransport | None = None
+        """The transport under any wrappers. It belongs to the thread."""
+        self._scheduler_problem = ""
         self._transport: Transport | None = None
         self._thread = threading.Thread(target=self._run, name="kvstore-worker", daemon=True)
 
@@ -99,13 +102,13 @@ class MachineThread(Generic[M]):
         on_failure(self._why_ended())
 
     def close(self, leave: bool = True) -> None:
-        """Leave the job and end the thread, within seconds. `leave=False` tells the others of an end by an error."""
+        """Leave the job and end the thread, in bounded time. `leave=False` tells the others of an end by an error."""
         if self._stop.is_set() or not self._thread.is_alive():
             self._stop.set()
             return
         if leave and self.machine.member.joined and self.machine.member.error is None:
             self.post(self.machine.member.leave)
-            self._thread.join(FLUSH)
+            self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # an outage may delay it
         elif not leave:
             if isinstance(sys.exception() or getattr(sys, "last_value", None), KeyboardInterrupt):
                 time.sleep(HEAD_START)
@@ -116,10 +119,17 @@ class MachineThread(Generic[M]):
 
     def open(self) -> Transport:
         """Make the transport. The thread calls this first."""
-        return ZmqTransport(self._config)
+        self.network = ZmqTransport(self._config)
+        return self.network
+
+    def check_links(self, network: ZmqTransport) -> None:
+        """Look for peers that cannot be reached. The thread calls this every `CHECK_EVERY` seconds."""
+        self._scheduler_problem = network.link(SCHEDULER).problem
 
     def _why_refused(self) -> str:
-        """Say why the scheduler refuses this process, and what to do; '' if it lets us in or does not answer."""
+        """Say why the scheduler refuses this process, or its gateway cannot be reached, and what to do; else ''."""
+        if self._config.gateway:
+            return self._scheduler_problem and f"cannot reach the scheduler at {self._scheduler_problem}"
         with contextlib.suppress(AddressError):  # a name service that fails for a moment ends nothing
             return ": ".join(why_refused(scheduler_endpoint(self._config), self._config) or ())
         return ""
@@ -155,6 +165,8 @@ class MachineThread(Generic[M]):
             if (now := time.monotonic()) >= next_look:
                 next_look = now + CHECK_EVERY
                 display.show(self.machine.transfer(), member.name, now)
+                if self.network is not None:
+                    self.check_links(self.network)
         self._work(loop)
         display.show(None, member.name, time.monotonic())
 

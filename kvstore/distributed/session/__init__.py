@@ -196,6 +196,13 @@ class Session:
         self._lanes[to].disconnected = True
         return self._pump([self._lanes[to]], now)
 
+    def note_link(self, to: str, problem: str) -> bool:
+        """Record why a peer cannot be reached, '' if it can. Returns whether this is a new outage of a live peer."""
+        lane = self._lanes[to]
+        is_news = bool(problem) and not lane.link_problem and lane.lost is None
+        lane.link_problem = problem
+        return is_news
+
     def fail(self, operation: Operation, error: KVStoreError) -> None:
         """End an operation; its pulls and requests are forgotten at the next tick, its pushes are still delivered."""
         operation.fail(error)
@@ -227,7 +234,7 @@ class Session:
             if waiting is not None and not waiting.gather(value, frame):
                 self._progressed(waiting.operation, now)
                 continue
-            for pull in lane.take_pulls(value.asked):
+            for pull in lane.take_pulls(value.asked, now):
                 chunk, lasts = (value.asked.key, value.asked.chunk), now - pull.operation.started > self._heartbeat
                 if lasts or self._versions.get(chunk) != value.version:
                     self._progressed(pull.operation, now)
@@ -263,7 +270,7 @@ class Session:
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
             self._part_done(request.operation)
-        for push in lane.acknowledge(sequence):
+        for push in lane.acknowledge(sequence, now):
             self._progressed(push.operation, now)
             push.operation.release(push)
             if self._timer is not None:
@@ -292,6 +299,7 @@ class Session:
     def _timed_out(self, operation: Operation, silent: Sequence[Lane], now: float) -> OperationTimeoutError:
         waited = now - operation.started
         said = "".join(f"; {lane.address} rejected a message: {lane.complaint}" for lane in silent if lane.complaint)
+        said += "".join(f"; cannot reach {lane.address} at {lane.link_problem}" for lane in silent if lane.link_problem)
         names = ", ".join(lane.address for lane in silent)
         return OperationTimeoutError(
             f"{operation.what} did not finish within {waited:.1f} s: no response yet from {names}{said} "

@@ -1,7 +1,8 @@
 """What one worker has queued for one other process, and what is on its way there.
 
 A part is the push or pull of a chunk. The credit is the number of bytes that may be in flight: sending a part uses some
-of it, and the answer gives that back. `distributed/session` describes the whole exchange.
+of it, and the answer gives that back. Unless the user has set it, it grows with the link's bandwidth-delay product.
+`distributed/session` describes the whole exchange.
 """
 
 from __future__ import annotations
@@ -13,16 +14,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from kvstore.config import Config
+from kvstore.config import DEFAULT_CREDIT, Config
 from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
 from kvstore.errors import KVStoreError
 from kvstore.machines.machine import Action, Reconnect, Send
 from kvstore.network import messages
+from kvstore.network.bandwidth import Departure, LinkEstimate
 from kvstore.network.messages import ChunkEntry
 from kvstore.terms import MAX_ENTRIES, Key
 
 MAX_STRETCH = 1 << 20
 """How many times the usual credit pulls may have at most, see `Lane.stretch`."""
+CREDIT_GAIN = 4
+"""The credit in bandwidth-delay products. It must exceed what TCP has in flight, or the rate could never rise."""
 PULL_BATCH = 4
 """One pull request may ask for this many times `message_bytes`: the request is small, and servers split the answer."""
 PAUSE = 0.2
@@ -38,6 +42,8 @@ class _Window(Generic[P]):
     queue: list[tuple[int, int, P]] = field(default_factory=list)
     flights: dict[int, dict[P, None]] = field(default_factory=dict)
     bytes: int = 0
+    link: LinkEstimate = field(default_factory=LinkEstimate)
+    _departures: dict[int, Departure] = field(default_factory=dict)
     _order: int = 0
 
     def put(self, part: P) -> None:
@@ -58,18 +64,23 @@ class _Window(Generic[P]):
             parts.append(heapq.heappop(self.queue)[2])
         return parts
 
-    def launch(self, sequence: int, parts: list[P]) -> None:
+    def launch(self, sequence: int, parts: list[P], now: float) -> None:
+        self._departures[sequence] = self.link.depart(now, idle=not self.flights)
         self.flights[sequence] = dict.fromkeys(parts)
         self.bytes += sum(part.size for part in parts)
 
+    def answer(self, sequence: int, answered: Sequence[P], now: float) -> None:
+        self.link.deliver(self._departures[sequence], sum(part.size for part in answered), now)
+        self.land(sequence, answered)
+
     def land(self, sequence: int, landed: Iterable[P]) -> None:
-        """Give back the credit of those parts of a message that were answered."""
+        """Give back the credit of some parts of a message."""
         flight = self.flights[sequence]
         for part in landed:
             del flight[part]
             self.bytes -= part.size
         if not flight:
-            del self.flights[sequence]
+            del self.flights[sequence], self._departures[sequence]
 
     def parts(self) -> Iterator[P]:
         yield from (part for _, _, part in self.queue)
@@ -114,6 +125,8 @@ class Lane:
         """Why nothing can be delivered here any more."""
         self.complaint = ""
         """Why the peer last refused a message that it could not read."""
+        self.link_problem = ""
+        """The peer's address and why there is no connection to it, if there is none."""
         self.disconnected = False
         self.notified_at = -math.inf
         """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
@@ -147,26 +160,32 @@ class Lane:
 
     def pump(self, now: float) -> list[Action]:
         """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
-        credit, message_bytes = self._config.credit_bytes, self._config.message_bytes
+        message_bytes = self._config.message_bytes
         actions: list[Action] = []
         if self.disconnected and now - self._reconnected_at >= PAUSE:
             self.disconnected, self._reconnected_at = False, now
             actions += [Reconnect(self.address), *self.repeat(now)]
-        while pushes := self._pushes.batch(credit, message_bytes):
+        while pushes := self._pushes.batch(self._credit(self._pushes.link), message_bytes):
             sequence = next(self._numbers)
-            self._pushes.launch(sequence, pushes)
+            self._pushes.launch(sequence, pushes, now)
             actions.append(self._push_message(sequence, pushes))
         while pulls := self._pulls.batch(self._pull_credit(), message_bytes * PULL_BATCH):
             sequence = next(self._numbers)
-            self._pulls.launch(sequence, pulls)
+            self._pulls.launch(sequence, pulls, now)
             for part in pulls:
                 self._order[part.entry.key, part.entry.chunk].pulls[part] = sequence
             actions.append(self._pull_message(sequence, pulls, now))
         return actions
 
+    def _credit(self, link: LinkEstimate, factor: int = 1) -> int:
+        least = self._config.credit_bytes * factor
+        return (
+            max(least, CREDIT_GAIN * link.bandwidth_delay()) if self._config.credit_bytes == DEFAULT_CREDIT else least
+        )
+
     def _pull_credit(self) -> int:
         factor = self._pulls.queue[0][2].receiver.credit if self._pulls.queue else 1
-        return self._config.credit_bytes * self._stretched * factor
+        return self._credit(self._pulls.link, factor) * self._stretched
 
     def stretch(self) -> None:
         """Double the credit of pulls, at every tick, while some wait for credit and none was answered.
@@ -194,12 +213,12 @@ class Lane:
         pushes = self._pushes.flights.get(sequence)
         return [self._push_message(sequence, list(pushes))] if pushes else []
 
-    def acknowledge(self, sequence: int) -> list[Push]:
+    def acknowledge(self, sequence: int, now: float) -> list[Push]:
         """Return the pushes of a message that has arrived; a repeated acknowledgement gives none."""
         flight = self._pushes.flights.get(sequence)
         parts = list(flight or ())
         if flight:
-            self._pushes.land(sequence, parts)
+            self._pushes.answer(sequence, parts, now)
         return parts
 
     def sent_pull(self, entry: ChunkEntry) -> Pull | None:
@@ -208,13 +227,13 @@ class Lane:
         pulls = order.pulls.items() if order else ()
         return next((pull for pull, sequence in pulls if sequence is not None and pull.entry == entry), None)
 
-    def take_pulls(self, entry: ChunkEntry) -> list[Pull]:
+    def take_pulls(self, entry: ChunkEntry, now: float) -> list[Pull]:
         """Return the pulls that asked for exactly this version of a chunk, which has arrived."""
         order = self._order.get((entry.key, entry.chunk))
         answered = []
         for pull, sequence in list(order.pulls.items()) if order else ():
             if sequence is not None and pull.entry == entry:
-                self._pulls.land(sequence, [pull])
+                self._pulls.answer(sequence, [pull], now)
                 self._end_pull(pull)
                 self._stretched = 1
                 answered.append(pull)

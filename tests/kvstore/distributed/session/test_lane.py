@@ -78,8 +78,8 @@ def test_larger_priority_first_else_first_come() -> None:
     for key, priority in (("a", 0), ("b", 5), ("c", 0), ("d", 5)):
         harness.push(key, 1000, priority)
     assert harness.pump() == [["b"], ["d"]]
-    harness.lane.acknowledge(1)
-    harness.lane.acknowledge(2)
+    harness.lane.acknowledge(1, 0.0)
+    harness.lane.acknowledge(2, 0.0)
     assert harness.pump() == [["a"], ["c"]]
 
 
@@ -89,9 +89,9 @@ def test_credit_bounds_pushed_bytes_under_way() -> None:
         harness.push(key, 1000)
     assert harness.pump() == [["a"], ["b"]]
     assert harness.pump() == []
-    assert [part.entry.key for part in harness.lane.acknowledge(1)] == ["a"]
+    assert [part.entry.key for part in harness.lane.acknowledge(1, 0.0)] == ["a"]
     assert harness.pump() == [["c"]]
-    assert harness.lane.acknowledge(1) == [], "an acknowledgement that comes twice gives nothing"
+    assert harness.lane.acknowledge(1, 0.0) == [], "an acknowledgement that comes twice gives nothing"
     assert harness.pump() == []
 
 
@@ -100,7 +100,7 @@ def test_what_exceeds_the_credit_goes_alone() -> None:
     harness.push("large", 5000)
     harness.push("small", 1)
     assert harness.pump() == [["large"]]
-    harness.lane.acknowledge(1)
+    harness.lane.acknowledge(1, 0.0)
     assert harness.pump() == [["small"]]
 
 
@@ -116,11 +116,11 @@ def test_values_give_credit_back_and_answer_exactly_their_version() -> None:
     part = harness.pull("a", 2048)
     harness.pull("b", 10)
     assert harness.pump() == [["a"]]
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 2, 1)) == []
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 2)) == []
+    assert harness.lane.take_pulls(ChunkEntry("a", 0, 2, 1), 0.0) == []
+    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 2), 0.0) == []
     assert harness.pump() == []
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1)) == [part]
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1)) == []
+    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == [part]
+    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == []
     assert harness.pump() == [["b"]]
 
 
@@ -128,7 +128,7 @@ def test_equal_pulls_are_answered_by_one_value() -> None:
     harness = Harness()
     parts = [harness.pull("a", 10), harness.pull("a", 10)]
     harness.pump()
-    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1)) == parts
+    assert harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0) == parts
 
 
 def test_pulls_that_wait_for_others_do_not_hold_back_the_rest_for_ever() -> None:
@@ -140,10 +140,10 @@ def test_pulls_that_wait_for_others_do_not_hold_back_the_rest_for_ever() -> None
     assert harness.pump() == [["b"]]
     harness.lane.stretch()
     assert [*itertools.chain(*harness.pump())] == ["c", "d"]
-    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1))
+    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0)
     assert harness.pump() == [], "an answer came: the limit holds again"
     for key in "bcd":
-        harness.lane.take_pulls(ChunkEntry(key, 0, 1, 1))
+        harness.lane.take_pulls(ChunkEntry(key, 0, 1, 1), 0.0)
     assert harness.pump() == [["e"]]
 
 
@@ -163,7 +163,7 @@ def test_what_is_unanswered_is_repeated_on_demand() -> None:
     harness.pull("b", 10)
     harness.push("queued", 1000)
     harness.pump()
-    harness.lane.acknowledge(1)
+    harness.lane.acknowledge(1, 0.0)
     assert keys_of(harness.lane.repeat(0.0)) == [["x"], ["b"]]
     assert keys_of(harness.lane.repeat_push(2)) == [["x"]]
     assert harness.lane.repeat_push(1) == harness.lane.repeat_push(3) == [], "acknowledged; no push"
@@ -174,7 +174,7 @@ def test_repeats_carry_their_number_and_what_is_left() -> None:
     harness.pull("a", 10)
     harness.pull("b", 10)
     harness.pump(now=0.0)
-    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1))
+    harness.lane.take_pulls(ChunkEntry("a", 0, 1, 1), 0.0)
     (message,) = messages(harness.lane.repeat(10.0))
     assert message == PullMessage(sequence=1, rank=3, entries=[ChunkEntry("b", 0, 1, 1)], timeout=45.0)
 
@@ -223,3 +223,36 @@ def test_pulls_of_ended_operations_are_dropped_and_their_credit_returned() -> No
         harness.lane.forget_ended()
         assert released == [1000] * 3
     assert harness.lane.operations() == {harness.operation}
+
+
+def most_in_flight(config: Config, round_trip: float, bandwidth: float = 250e6) -> int:
+    """Push 1 GB in chunks of 1 MB over a link, and return the most bytes that were unacknowledged."""
+    harness, frame = Harness(config), bytes(1_000_000)
+    for number in range(1000):
+        part = Push(0, PushEntry(number, 0, 1, "none"), frame)
+        part.operation = harness.operation
+        harness.lane.queue_push(part)
+    now, link_free, most = 0.0, 0.0, 0
+    flights: list[tuple[float, int, int]] = []
+    while True:
+        for message in messages(harness.lane.pump(now)):
+            size = len(message.entries) * len(frame)
+            link_free = max(link_free, now) + size / bandwidth
+            flights.append((link_free + round_trip, message.sequence, size))
+        if not flights:
+            return most
+        most = max(most, sum(size for _, _, size in flights))
+        now, sequence, _ = flights.pop(0)
+        harness.lane.acknowledge(sequence, now)
+
+
+def test_the_default_credit_covers_the_bandwidth_delay_product() -> None:
+    assert 3 * 50e6 < most_in_flight(Config(), round_trip=0.2) < 5 * 50e6
+
+
+def test_the_credit_of_a_near_link_does_not_grow_with_its_own_queue() -> None:
+    assert most_in_flight(Config(), round_trip=0.0002) <= 4 * Config().message_bytes
+
+
+def test_a_credit_that_the_user_has_set_is_fixed() -> None:
+    assert most_in_flight(Config(credit_bytes=8_000_000), round_trip=0.2) == 8_000_000
