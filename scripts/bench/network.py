@@ -1,9 +1,11 @@
-"""A network of its own for a job: a host per worker, each with its link, made of Linux network namespaces.
+"""A private network for a job, made of Linux network namespaces: a host per worker, each with its own link.
 
     hub ── bridge ──┬── link ── worker 0
-                    └── link ── worker 1 ...
+                    └── link ── NAT router ── worker 1 ...
 
-Only root can make one. It touches no network of this machine, and is gone at the end.
+`tc` limits the rates. If links have latency or loss, hosts send through the hub, which routes each packet through the
+sender's TUN device `fromN` and so through `delay.py`. Only root can make a network. It changes nothing outside its
+namespaces, and is removed at the end. docs/measured/wan.md describes the profiles.
 """
 
 from __future__ import annotations
@@ -11,16 +13,13 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
-import selectors
+import signal
 import struct
 import subprocess
 import sys
-import threading
-import time
-from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -29,20 +28,63 @@ from kvstore.errors import KVStoreError
 HUB_ADDRESS = "10.77.0.1"
 FIRST = "10.77.0.10"
 """The address of worker 0's host, where the scheduler runs too."""
+BUFFER = 0.1
+"""Seconds of traffic that queue before a link with latency; further packets are dropped."""
+_STOCK_BUFFERS = "net.ipv4.tcp_rmem=4096\t131072\t6291456 net.ipv4.tcp_wmem=4096\t16384\t4194304"
 _NAMESPACES = Path("/run/netns")
+_TUN = Path("/dev/net/tun")
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
-_TAP_WITHOUT_HEADER = 0x1002
-"""IFF_TAP | IFF_NO_PI of tun(4): whole Ethernet frames and nothing else."""
+_TUN_WITHOUT_HEADER = 0x1001
+"""IFF_TUN | IFF_NO_PI of tun(4): IP packets and nothing else."""
+
+
+@dataclass(frozen=True)
+class Link:
+    """Every host's link.
+
+    `up`, `down`: Mbit/s, 0 for unlimited. `rtt`: seconds from a host to another and back. `loss`: the probability that
+    a packet is lost on its way. `congestion`: TCP's congestion control, which no process can change, not even root's;
+    None leaves the machine's default.
+    """
+
+    up: float = 0.0
+    down: float = 0.0
+    rtt: float = 0.0
+    loss: float = 0.0
+    congestion: str | None = None
+
+    @property
+    def relayed(self) -> bool:
+        return bool(self.rtt or self.loss)
+
+    def __str__(self) -> str:
+        rates = f"{self.up:g} Mbit/s" + (f" up, {self.down:g} down" if self.up != self.down else "")
+        parts = [rates if self.up else "unlimited rate", f"{self.rtt * 1000:g} ms", f"{self.loss * 100:g} % loss"]
+        return ", ".join([*parts, *([self.congestion.upper()] if self.congestion else [])])
+
+
+PROFILES = {
+    "near": Link(100, 100, 0.001, 0.0, "cubic"),
+    "continent": Link(100, 100, 0.06, 0.0, "cubic"),
+    "ocean": Link(100, 100, 0.15, 0.001, "cubic"),
+    "home": Link(20, 100, 0.04, 0.005, "cubic"),
+    "long-fat": Link(500, 500, 0.15, 0.0, "cubic"),
+}
 
 
 @dataclass(frozen=True)
 class Network:
-    """`name`: what its namespaces begin with. `latency`: seconds from a worker to another and back."""
+    """`name`: the prefix of its namespaces.
+
+    `nat`: the ranks whose hosts are behind a NAT router, each with the one TCP port that its router forwards, or None.
+    A router has no hairpin NAT: its own host cannot use the public address.
+    """
 
     name: str
     workers: int
-    latency: float = 0.0
+    link: Link = Link()
+    nat: Mapping[int, int | None] = field(default_factory=dict)
 
     @property
     def hub(self) -> str:
@@ -51,47 +93,103 @@ class Network:
     def host(self, rank: int) -> str:
         return f"{self.name}-{rank}"
 
+    def edge(self, rank: int) -> str:
+        """The namespace that has a rank's public address: its router, if it has one."""
+        return f"{self.host(rank)}-router" if rank in self.nat else self.host(rank)
+
+    def namespaces(self) -> set[str]:
+        return {self.hub, *map(self.host, range(self.workers)), *map(self.edge, range(self.workers))}
+
     def address(self, rank: int) -> str:
+        """The public address that a rank has at first."""
         return f"10.77.0.{rank + 10}"
 
     def plug(self, rank: int, carries: bool) -> str:
         """The command that joins a link to the bridge, or takes it off: then packets are lost, and nobody is told."""
         return f"ip -n {self.hub} link set dev to{rank} {'master hub' if carries else 'nomaster'} up"
 
+    def change_address(self, rank: int, address: str) -> Iterator[str]:
+        """Give a rank another public address in 10.77.0.0/24. A router forgets its connections, as after a redial."""
+        yield f"ip -n {self.edge(rank)} -4 address flush dev uplink"
+        yield from self._public(rank, address)
+
     def commands(self) -> Iterator[str]:
-        yield f"ip netns add {self.hub}"
-        yield f"ip -n {self.hub} link set dev lo up"
+        for name in sorted(self.namespaces()):
+            yield f"ip netns add {name}"
+            yield f"ip -n {name} link set dev lo up"
         yield f"ip -n {self.hub} link add hub type bridge"
         yield f"ip -n {self.hub} address add {HUB_ADDRESS}/24 dev hub"
         yield f"ip -n {self.hub} link set dev hub up"
+        if self.link.relayed:
+            filters = "net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0"
+            yield f"ip netns exec {self.hub} sysctl -qw net.ipv4.ip_forward=1 {filters}"
         for rank in range(self.workers):
-            host = self.host(rank)
-            yield f"ip netns add {host}"
-            if self.latency:
-                yield f"ip -n {self.hub} tuntap add to{rank} mode tap"
-                yield f"ip -n {host} tuntap add uplink mode tap"
-            else:
-                yield f"ip -n {self.hub} link add to{rank} type veth peer name uplink netns {host}"
+            yield f"ip netns exec {self.host(rank)} sysctl -qw {_STOCK_BUFFERS}"
+            yield f"ip -n {self.hub} link add to{rank} type veth peer name uplink netns {self.edge(rank)}"
             yield self.plug(rank, carries=True)
-            yield f"ip -n {host} address add {self.address(rank)}/24 dev uplink"
-            yield f"ip -n {host} link set dev uplink up"
-            yield f"ip -n {host} link set dev lo up"
+            yield f"ip -n {self.edge(rank)} link set dev uplink up"
+            if self.link.relayed:
+                yield f"ip -n {self.hub} tuntap add from{rank} mode tun"
+                yield f"ip -n {self.hub} link set dev from{rank} txqueuelen 10000 up"
+                yield f"ip -n {self.hub} route add default dev from{rank} table {1000 + rank}"
+            yield from self._public(rank, self.address(rank))
+            if rank in self.nat:
+                yield from self._router(rank)
+        if self.link.up or self.link.down:
+            yield from self.limits(self.link.up, self.link.down)
 
-    def limits(self, mbit: float) -> Iterator[str]:
-        """What limits every link, both ways, or lets it free with 0. A port's buffer holds 1 MB."""
-        burst = max(32768, round(mbit * 500))  # 4 ms: a timer that is late loses nothing
-        limit = f"tbf rate {mbit}mbit burst {burst} limit 1mb" if mbit else "pfifo_fast"
+    def limits(self, up: float, down: float | None = None) -> Iterator[str]:
+        """The commands that set every link's Mbit/s, 0 for unlimited; `down` defaults to `up`."""
         for rank in range(self.workers):
-            for host, device in ((self.hub, f"to{rank}"), (self.host(rank), "uplink")):
-                yield f"tc -n {host} qdisc replace dev {device} root {limit}"
+            # Packets on a TUN device lack the Ethernet header, which `overhead` adds.
+            sender = (self.hub, f"from{rank}", 14) if self.link.relayed else (self.edge(rank), "uplink", 0)
+            for namespace, device, overhead, mbit in (
+                (*sender, up),
+                (self.hub, f"to{rank}", 0, up if down is None else down),
+            ):
+                burst = max(32768, round(mbit * 500))  # 4 ms: a timer that is late loses nothing
+                queue = max(2 * burst, round(mbit * 125_000 * BUFFER)) if self.link.relayed else 1 << 20
+                limit = f"tbf rate {mbit}mbit burst {burst} limit {queue} overhead {overhead}" if mbit else "pfifo_fast"
+                yield f"tc -n {namespace} qdisc replace dev {device} root {limit}"
+
+    def _route(self, namespace: str, route: str) -> str:
+        lock = f" congctl lock {self.link.congestion}" if self.link.congestion else ""
+        return f"ip -n {namespace} route replace {route}{lock}"
+
+    def _public(self, rank: int, address: str) -> Iterator[str]:
+        yield f"ip -n {self.edge(rank)} address add {address}/24 dev uplink noprefixroute"
+        via = f" via {HUB_ADDRESS} onlink" if self.link.relayed else ""
+        yield self._route(self.edge(rank), f"10.77.0.0/24 dev uplink{via}")
+        if self.link.relayed:
+            yield f"ip -n {self.hub} rule add iif hub from {address} table {1000 + rank}"
+
+    def _router(self, rank: int) -> Iterator[str]:
+        router, host, subnet = self.edge(rank), self.host(rank), f"192.168.{rank}"
+        yield f"ip -n {router} link add lan type veth peer name uplink netns {host}"
+        for namespace, device, number in ((router, "lan", 1), (host, "uplink", 2)):
+            yield f"ip -n {namespace} address add {subnet}.{number}/24 dev {device}"
+            yield f"ip -n {namespace} link set dev {device} up"
+        yield self._route(host, f"default via {subnet}.1")
+        yield f"ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1"
+        forward = f"iifname uplink tcp dport {self.nat[rank]} dnat to {subnet}.2;" if self.nat[rank] else ""
+        yield (
+            f"ip netns exec {router} nft table ip router {{"
+            " chain outbound { type nat hook postrouting priority 100; oifname uplink masquerade; };"
+            f" chain inbound {{ type nat hook prerouting priority -100; {forward} }};"
+            " chain firewall { type filter hook input priority 0; iifname uplink drop; }; }"
+        )
 
 
 def execute(commands: Iterable[str]) -> None:
-    """Run them. Raises KVStoreError: this kernel or container does not allow one; says which."""
+    """Run commands whose arguments are separated by spaces. Raises KVStoreError with the one that failed."""
     for command in commands:
-        done = subprocess.run(command.split(), capture_output=True, text=True, check=False)
+        try:
+            done = subprocess.run(command.split(" "), capture_output=True, text=True, check=False)
+        except FileNotFoundError as error:
+            raise KVStoreError(f"{error.filename} is missing: apt install iproute2") from error
         if done.returncode:
-            raise KVStoreError(f"{command}: {done.stderr.strip()}")
+            remedy = "; the network needs root, iproute2 and procps, and nftables for NAT"
+            raise KVStoreError(f"{command}: {done.stderr.strip()}{remedy}")
 
 
 @contextmanager
@@ -99,11 +197,32 @@ def made(network: Network) -> Iterator[None]:
     """Make the network, and remove it afterwards. Errors: as `execute`."""
     try:
         execute(network.commands())
-        with relaying(_taps(network), network.latency / 4) if network.latency else nullcontext():  # four links
+        with _relaying(network) if network.link.relayed else nullcontext():
             yield
     finally:
-        for name in [network.hub, *(network.host(rank) for rank in range(network.workers))]:
-            subprocess.run(["ip", "netns", "delete", name], capture_output=True, check=False)
+        for name in network.namespaces():
+            if (_NAMESPACES / name).exists():
+                subprocess.run(["ip", "netns", "delete", name], capture_output=True, check=False)
+
+
+@contextmanager
+def _relaying(network: Network) -> Iterator[None]:
+    """Run `delay.py` on the hub's TUN devices. Raises KVStoreError if it fails."""
+    with ExitStack() as stack:
+        with inside(network.hub):
+            devices = [stack.enter_context(_TUN.open("r+b", 0)).fileno() for _ in range(network.workers)]
+        for rank, device in enumerate(devices):
+            fcntl.ioctl(device, _TUNSETIFF, struct.pack("16sH", f"from{rank}".encode(), _TUN_WITHOUT_HEADER))
+            os.set_blocking(device, False)
+        arguments = [Path(__file__).with_name("delay.py"), network.link.rtt / 2, network.link.loss, *devices]
+        command, pipe = [sys.executable, "-IS", *map(str, arguments)], subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, pass_fds=devices, start_new_session=True) as relay:
+            assert relay.stdout is not None
+            if not relay.stdout.readline():
+                raise KVStoreError("delay.py did not start; its error is above")
+            yield
+        if relay.returncode:
+            raise KVStoreError(f"delay.py ended with code {relay.returncode}")
 
 
 class Hosts:
@@ -112,43 +231,56 @@ class Hosts:
     def __init__(self, network: Network, **variables: str) -> None:
         self.started: list[subprocess.Popen[str]] = []
         self._network = network
-        self._environment = {
-            **os.environ, "GLOO_SOCKET_IFNAME": "uplink", "OMP_NUM_THREADS": "1",
+        self._cores: list[int] = []
+        self._environment = {**os.environ, "GLOO_SOCKET_IFNAME": "uplink", "OMP_NUM_THREADS": "1", **variables}
+        self._by_hand = {
             "KVSTORE_INSECURE": "" if "KVSTORE_SECRET" in os.environ else "1", "KVSTORE_TIMEOUT": "600",
             "DMLC_PS_ROOT_URI": FIRST, "DMLC_PS_ROOT_PORT": "9091", "DMLC_NUM_WORKER": str(network.workers),
             "DMLC_NUM_SERVER": str(network.workers), **variables,
         }  # fmt: skip
 
+    def pin(self) -> None:
+        """Confine the processes that each host starts from now on to one core; its own, if there are enough."""
+        self._cores = sorted(os.sched_getaffinity(0))
+
     def start_servers(self) -> list[subprocess.Popen[str]]:
         """Start the scheduler and a server on each host; return the servers."""
         command = [sys.executable, "-m", "kvstore.server"]
-        self._start(0, [*command, "scheduler"])
-        return [self._start(host, [*command, "server"]) for host in range(self._network.workers)]
+        self.start(0, [*command, "scheduler"], self._by_hand)
+        return [self.start(host, [*command, "server"], self._by_hand) for host in range(self._network.workers)]
 
     def start_worker(self, rank: int, command: Sequence[str], **streams: Any) -> subprocess.Popen[str]:
         """Start a worker on its host, with pipes for its input and output unless `streams` replaces them."""
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE} | streams
-        return self._start(rank, command, {"DMLC_WORKER_ID": str(rank)}, **streams)
+        return self.start(rank, command, self._by_hand | {"DMLC_WORKER_ID": str(rank)}, **streams)
 
-    def _start(
-        self, host: int, command: Sequence[str], variables: dict[str, str] | None = None, **pipes: Any
+    def start(
+        self, host: int, command: Sequence[str], variables: dict[str, str] | None = None, **streams: Any
     ) -> subprocess.Popen[str]:
+        """Start any command, such as a launcher, without the variables that describe a job."""
+        if self._cores:
+            command = ["taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
         with inside(self._network.host(host)):
             self.started.append(
-                subprocess.Popen(command, env=self._environment | (variables or {}), text=True, **pipes)
+                subprocess.Popen(command, env=self._environment | (variables or {}), text=True, **streams)
             )
         return self.started[-1]
 
 
 @contextmanager
 def hosts(network: Network, **variables: str) -> Iterator[Hosts]:
-    """Yield `Hosts`, and kill what it started at the end."""
+    """Yield `Hosts`. At the end, kill what it started and all descendants: torchrun's workers outlive a SIGKILL."""
     job = Hosts(network, **variables)
     try:
         yield job
     finally:
         for process in job.started:
             process.kill()
+        for rank in range(network.workers):
+            listed = subprocess.run(["ip", "netns", "pids", network.host(rank)], capture_output=True, check=False)
+            for pid in set(map(int, listed.stdout.split())) - {os.getpid()}:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
         for process in job.started:
             process.wait()
             for pipe in filter(None, (process.stdin, process.stdout)):
@@ -161,17 +293,6 @@ def traffic(process: int | str = "thread-self") -> tuple[int, int]:
     line = next(line for line in Path(f"/proc/{process}/net/dev").read_text().splitlines() if "uplink" in line)
     numbers = line.split(":")[1].split()
     return int(numbers[0]), int(numbers[8])
-
-
-def _taps(network: Network) -> list[tuple[int, int]]:
-    """Both ends of each worker's link."""
-    ends = []
-    for rank in range(network.workers):
-        with inside(network.hub):
-            hub = attach(f"to{rank}")
-        with inside(network.host(rank)):
-            ends.append((hub, attach("uplink")))
-    return ends
 
 
 @contextmanager
@@ -188,45 +309,3 @@ def inside(namespace: str) -> Iterator[None]:
 def _enter(network: int) -> None:
     if ctypes.CDLL(None, use_errno=True).setns(network, _CLONE_NEWNET):
         raise KVStoreError(f"cannot enter a network: {os.strerror(ctypes.get_errno())}")
-
-
-def attach(device: str) -> int:
-    """Open a TAP device of this thread's network namespace; what is read from it was sent over the device."""
-    file = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-    fcntl.ioctl(file, _TUNSETIFF, struct.pack("16sH", device.encode(), _TAP_WITHOUT_HEADER))
-    return file
-
-
-@contextmanager
-def relaying(links: Sequence[tuple[int, int]], delay: float) -> Iterator[None]:
-    """Hand every frame of one end of a link to the other, `delay` seconds later: not every kernel has `netem`.
-
-    Closes the ends.
-    """
-    stop = threading.Event()
-    thread = threading.Thread(target=_relay, args=(links, delay, stop), daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
-        for end in (end for link in links for end in link):
-            os.close(end)
-
-
-def _relay(links: Sequence[tuple[int, int]], delay: float, stop: threading.Event) -> None:
-    selector = selectors.DefaultSelector()
-    for hub, worker in links:
-        selector.register(hub, selectors.EVENT_READ, worker)
-        selector.register(worker, selectors.EVENT_READ, hub)
-    on_the_way: deque[tuple[float, int, bytes]] = deque()
-    while not stop.is_set():
-        left = on_the_way[0][0] - time.monotonic() if on_the_way else 0.1
-        for ready, _ in selector.select(max(left, 0)):
-            with suppress(BlockingIOError):
-                on_the_way.append((time.monotonic() + delay, ready.data, os.read(ready.fd, 65536)))
-        while on_the_way and on_the_way[0][0] <= time.monotonic():
-            _, end, frame = on_the_way.popleft()
-            with suppress(OSError):  # a device that is down, or full, loses frames as a wire does
-                os.write(end, frame)

@@ -39,7 +39,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.bindings.torch import LocalSteps
 from scripts.accuracy.both_ways import batches, images, perceptron
-from scripts.bench.network import FIRST, Network, execute, hosts, made, traffic
+from scripts.bench.network import FIRST, Link, Network, execute, hosts, made, traffic
 from scripts.bench.systems import EVERY, MODELS, SYSTEMS, OnlyWeights, System, Training, sgd
 
 WARM = 3
@@ -167,24 +167,21 @@ def job(network: Network, commands: Sequence[list[str]], servers: bool = True) -
 
 def run(name: str, rate: float, options: dict[str, Any]) -> list[dict[str, Any]]:
     """Run one system over a network of its own; what each worker found."""
-    network = Network(f"slow{os.getpid()}", options["workers"], options.get("latency", 0) / 1000)
+    link = Link(rtt=options.get("latency", 0) / 1000, congestion=options.get("congestion"))
+    network = Network(f"slow{os.getpid()}", options["workers"], link)
     program = [sys.executable, __file__, "worker", name, json.dumps(options)]
     commands = [[*program, str(rank)] for rank in range(options["workers"])]
-    with made(network):
-        if rule := options.get("congestion"):
-            setting = f"net.ipv4.tcp_congestion_control={rule}"
-            execute(f"ip netns exec {network.host(rank)} sysctl -qw {setting}" for rank in range(network.workers))
-        with job(network, commands, SYSTEMS[name].servers) as workers:
-            for process in workers:
-                assert process.stdout is not None
-                if "ready" not in process.stdout.readline():
-                    raise SystemExit(f"{name}: a worker failed; see above")
-            execute(network.limits(rate))
-            for process in workers:
-                assert process.stdin is not None
-                process.stdin.write("go\n")
-                process.stdin.flush()
-            outputs = [process.communicate()[0] for process in workers]
+    with made(network), job(network, commands, SYSTEMS[name].servers) as workers:
+        for process in workers:
+            assert process.stdout is not None
+            if "ready" not in process.stdout.readline():
+                raise SystemExit(f"{name}: a worker failed; see above")
+        execute(network.limits(rate))
+        for process in workers:
+            assert process.stdin is not None
+            process.stdin.write("go\n")
+            process.stdin.flush()
+        outputs = [process.communicate()[0] for process in workers]
     return [json.loads(output.splitlines()[-1]) for output in outputs]
 
 
@@ -307,13 +304,11 @@ def local_command(rate: float, latency: float, **options: Any) -> None:
 def program_command(rate: float, workers: int, latency: float, program: tuple[str, ...]) -> None:
     """Run a Python program with its arguments, without limits and with them; show what its workers print."""
     for mbit, milliseconds in ((0.0, 0.0), (rate, latency)):
-        network = Network(f"slow{os.getpid()}", workers, milliseconds / 1000)
-        with made(network):
-            execute(network.limits(mbit))
-            with job(network, [[sys.executable, *program]] * workers) as processes:
-                outputs = [process.communicate()[0] for process in processes]
-                if any(process.returncode for process in processes):
-                    raise SystemExit("a worker failed; see above")
+        network = Network(f"slow{os.getpid()}", workers, Link(mbit, mbit, milliseconds / 1000))
+        with made(network), job(network, [[sys.executable, *program]] * workers) as processes:
+            outputs = [process.communicate()[0] for process in processes]
+            if any(process.returncode for process in processes):
+                raise SystemExit("a worker failed; see above")
         click.echo(f"--- {limits_text(mbit, milliseconds)}\n{''.join(outputs)}")
 
 

@@ -59,6 +59,24 @@ def data_parallel(model: Any, register: Callable[[Any], None] = lambda model: No
     return Training(wrapped, sgd(wrapped))
 
 
+def wrap_in_ddp(model: Any, system: str, powersgd_rank: int, skip_warm_up: bool = False) -> Any:
+    """Wrap a model in DDP with the hook of `system`: ddp (none), fp16, powersgd or hook (ours).
+
+    The ranks must already have identical weights, since DDP's broadcast is turned off. `skip_warm_up` makes PowerSGD
+    compress its first two steps too. That is for timing only: DDP then reorders the bucket under its error feedback.
+    """
+    bucket = ONE_BUCKET if system == "powersgd" else None
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=bucket, init_sync=False)
+    if system == "powersgd":
+        state = powersgd.PowerSGDState(None, matrix_approximation_rank=powersgd_rank, start_powerSGD_iter=2)
+        if skip_warm_up:
+            state.start_powerSGD_iter = 0
+        wrapped.register_comm_hook(state, powersgd.powerSGD_hook)
+    elif system != "ddp":
+        {"fp16": _fp16, "hook": _codec}[system](wrapped)
+    return wrapped
+
+
 def plain_diloco(model: Any) -> Training:
     """DiLoCo (arXiv:2311.08105) as a loop of one's own over gloo: every worker holds the outer optimizer."""
     start = parameters_to_vector(model.parameters()).detach().clone()

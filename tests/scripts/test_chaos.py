@@ -7,15 +7,15 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from kvstore.errors import KVStoreError
 from scripts.bench.network import inside, made
 from scripts.tools import chaos
+from tests.scripts.test_network import needs_root
 
 
 def test_a_seed_gives_the_same_faults() -> None:
@@ -30,15 +30,11 @@ def test_a_seed_gives_the_same_faults() -> None:
 @pytest.fixture
 def hosts() -> Iterator[chaos.Hosts]:
     hosts = chaos.Hosts(workers=2)
-    with ExitStack() as until_the_end:
-        try:
-            until_the_end.enter_context(made(hosts.network))
-        except (KVStoreError, FileNotFoundError) as error:
-            pytest.skip(f"needs root, network namespaces and iproute2: {error}")
-        until_the_end.enter_context(inside(hosts.network.host(0)))
+    with made(hosts.network), inside(hosts.network.host(0)):
         yield hosts
 
 
+@needs_root
 @pytest.mark.processes
 def test_the_connections_of_a_host_that_is_reset_end(hosts: chaos.Hosts) -> None:
     with socket.create_server((hosts.network.address(0), 0)) as server:
@@ -50,6 +46,7 @@ def test_the_connections_of_a_host_that_is_reset_end(hosts: chaos.Hosts) -> None
             connection.recv(1)
 
 
+@needs_root
 @pytest.mark.processes
 def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
     hosts: chaos.Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

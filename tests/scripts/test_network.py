@@ -1,23 +1,25 @@
-"""The demo's own network."""
+"""The benchmarks' network."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from kvstore.errors import KVStoreError
-from scripts.bench.network import HUB_ADDRESS, Network, inside, made
+from scripts.bench.network import FIRST, HUB_ADDRESS, PROFILES, Link, Network, execute, inside, made
 
 NAME = f"kvstore-test{os.getpid()}"  # others on this machine may run these tests too
 needs_root = pytest.mark.skipif(
-    os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")), reason="needs root and iproute2"
+    os.geteuid() != 0
+    or subprocess.run(["unshare", "--net", "--mount", "true"], capture_output=True, check=False).returncode != 0,
+    reason="needs root and network namespaces",
 )
 
 
@@ -32,9 +34,9 @@ class Broken(Network):
 def test_every_worker_has_its_host_and_a_link_of_its_rate() -> None:
     network = Network("demo", 2)
     commands, limits = list(network.commands()), list(network.limits(12.5))
-    assert commands[0] == "ip netns add demo-hub"
+    assert "ip netns add demo-hub" in commands
     for rank in range(2):
-        assert f"ip -n demo-{rank} address add 10.77.0.{rank + 10}/24 dev uplink" in commands
+        assert f"ip -n demo-{rank} address add 10.77.0.{rank + 10}/24 dev uplink noprefixroute" in commands
         for place in (f"-n demo-{rank} qdisc replace dev uplink", f"-n demo-hub qdisc replace dev to{rank}"):
             assert sum(place in command and "rate 12.5mbit " in command for command in limits) == 1
 
@@ -47,25 +49,88 @@ def test_what_cannot_be_made_is_told_and_removed() -> None:
     assert not Path(f"/run/netns/{NAME}-hub").exists()
 
 
+def listen(stack: ExitStack, namespace: str, port: int) -> socket.socket:
+    with inside(namespace):
+        listener = stack.enter_context(socket.create_server(("", port)))
+    listener.settimeout(30)
+    return listener
+
+
+def connect(stack: ExitStack, namespace: str, address: str, port: int, timeout: float = 30) -> socket.socket:
+    with inside(namespace):
+        return stack.enter_context(socket.create_connection((address, port), timeout))
+
+
 @needs_root
-@pytest.mark.parametrize("latency", [0.0, 0.2])
-def test_hosts_reach_the_hub_and_nothing_stays(latency: float) -> None:
-    network = Network(NAME, 1, latency)
-    try:
-        with made(network):
-            namespace = Path("/proc/thread-self/ns/net").readlink()
-            with inside(network.hub):
-                listener = socket.create_server((HUB_ADDRESS, 0))
-            assert Path("/proc/thread-self/ns/net").readlink() == namespace
-            port = listener.getsockname()[1]
-            start = time.monotonic()
-            with inside(network.host(0)), socket.create_connection((HUB_ADDRESS, port), 10) as connection:
-                assert connection.getsockname()[0] == "10.77.0.10"
-            assert time.monotonic() - start >= latency / 2, "there and back over half of the way to another worker"
-            listener.close()
-    except KVStoreError as error:
-        pytest.skip(f"this kernel or container allows no such network: {error}")
+@pytest.mark.processes
+@pytest.mark.parametrize("rtt", [0.0, 0.2])
+def test_hosts_reach_the_hub_and_each_other_and_nothing_stays(rtt: float) -> None:
+    network, namespace = Network(NAME, 2, Link(rtt=rtt)), Path("/proc/thread-self/ns/net").readlink()
+    with made(network), ExitStack() as stack:
+        listen(stack, network.hub, 80), listen(stack, network.host(0), 80)
+        assert Path("/proc/thread-self/ns/net").readlink() == namespace
+        assert connect(stack, network.host(0), HUB_ADDRESS, 80).getsockname()[0] == FIRST
+        start = time.monotonic()
+        assert connect(stack, network.host(1), FIRST, 80).getsockname()[0] == "10.77.0.11"
+        assert time.monotonic() - start >= rtt
     left = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     assert NAME not in left
     with pytest.raises(FileNotFoundError), inside(network.hub):
         pass
+
+
+@needs_root
+@pytest.mark.processes
+@pytest.mark.parametrize("nat", [{}, {1: None}])
+def test_a_profile_has_its_rates_and_the_tcp_of_a_stock_linux(nat: dict[int, None]) -> None:
+    network, settings = Network(NAME, 2, PROFILES["home"], nat), Path("/proc/sys/net/ipv4")
+    outside = (settings / "tcp_rmem").read_text()
+    with made(network), ExitStack() as stack:
+        listener = listen(stack, network.host(0), 80)
+        for end in (connect(stack, network.host(1), FIRST, 80), stack.enter_context(listener.accept()[0])):
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0") == b"cubic"
+            with pytest.raises(PermissionError):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+        with inside(network.host(1)):
+            assert (settings / "tcp_rmem").read_text().split() == ["4096", "131072", "6291456"]
+        for device, rate in (("from1", "rate 20Mbit"), ("to1", "rate 100Mbit")):
+            assert rate in subprocess.check_output(["tc", "-n", network.hub, "qdisc", "show", "dev", device], text=True)
+    assert (settings / "tcp_rmem").read_text() == outside
+
+
+@needs_root
+@pytest.mark.processes
+def test_a_link_loses_its_share_of_packets_and_keeps_their_order() -> None:
+    network = Network(NAME, 2, Link(rtt=0.01, loss=0.25))
+    with made(network), ExitStack() as stack:
+        ends = []
+        for rank in range(2):
+            with inside(network.host(rank)):
+                ends.append(stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)))
+        ends[0].bind((FIRST, 80))
+        ends[0].settimeout(30)
+        arrived = [-1]
+        while arrived[-1] < 800:
+            for number in range(start := 40 * (arrived[-1] // 40 + 1), start + 40):  # few enough for every buffer
+                ends[1].sendto(b"%d" % number, (FIRST, 80))
+            while arrived[-1] < start:
+                arrived.append(int(ends[0].recv(16)))
+    assert arrived == sorted(set(arrived))
+    assert 550 < len(arrived) < 650
+
+
+@needs_root
+@pytest.mark.processes
+def test_a_router_forwards_one_port_without_hairpin_and_can_change_its_address() -> None:
+    network = Network(NAME, 2, Link(rtt=0.01), nat={0: 80, 1: None})
+    with made(network), ExitStack() as stack:
+        forwarded, _ = listen(stack, network.host(0), 80), listen(stack, network.host(0), 81)
+        listen(stack, network.host(1), 80)
+        for public in (network.address(1), "10.77.0.200"):
+            execute(network.change_address(1, public))
+            assert connect(stack, network.host(1), FIRST, 80).getsockname()[0] == "192.168.1.2"
+            accepted = stack.enter_context(forwarded.accept()[0])
+            assert (accepted.getsockname()[0], accepted.getpeername()[0]) == ("192.168.0.2", public)
+        for rank, address, port in ((1, FIRST, 81), (1, "192.168.0.2", 80), (0, FIRST, 80), (0, "10.77.0.200", 80)):
+            with pytest.raises(OSError, match=r"timed out|refused|unreachable"):
+                connect(stack, network.host(rank), address, port, timeout=0.5)

@@ -1,7 +1,8 @@
-"""Fine-tune a language model over slow links with each system, and compare held-out loss over wall time.
+"""Fine-tune a language model over a wide-area link with each system, and compare held-out loss over wall time.
 
 \b
     python scripts/bench/finetune                      # as root; all systems
+    python scripts/bench/finetune --curves             # only the baselines' losses, which need no idle machine
     python scripts/bench/finetune --only hook          # one again; the others' saved results stay
     python scripts/bench/finetune --report             # only rebuild the table and the plot
 
@@ -10,12 +11,15 @@ The training is that of scripts/examples/finetune.py. docs/measured/finetune.md 
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
 import os
 import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -25,8 +29,9 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
 from kvstore.errors import KVStoreError
-from scripts.bench.finetune.driver import measure
-from scripts.bench.finetune.results import PLOT, RESULTS, SYSTEMS, Results, Settings, load, save, table
+from scripts.bench.finetune.driver import Trial, finished
+from scripts.bench.finetune.results import BASELINES, PLOT, RESULTS, SYSTEMS, Results, Settings, load, save, table
+from scripts.bench.network import PROFILES, Link
 
 
 def read_text(file: TextIO | None) -> str:
@@ -53,6 +58,16 @@ def results_to_extend(folder: Path, settings: Settings) -> Results:
     return results
 
 
+@contextmanager
+def updating(folder: Path, settings: Settings) -> Iterator[Results]:
+    """Yield the saved results and save them again, under a lock: several commands may share a folder."""
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        results = results_to_extend(folder, settings)
+        yield results
+        save(results, folder)
+
+
 def prepare(text: str, settings: Settings, tokens: Path) -> None:
     """Download the model, which the workers' hosts cannot; tokenize the text; compile the kernels, once for all."""
     import torch
@@ -75,52 +90,61 @@ def prepare(text: str, settings: Settings, tokens: Path) -> None:
 
 
 POSITIVE = click.IntRange(1)
+ABOVE_ZERO = click.FloatRange(0, min_open=True)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--model", default="EleutherAI/pythia-14m", help="A name on the Hugging Face Hub, or a folder.")
 @click.option("--text", type=click.File(encoding="utf-8", errors="replace"), help="Default: Debian's bible-kjv.")
 @click.option("--workers", type=click.IntRange(2), default=2)
-@click.option("--rate", type=click.FloatRange(0, min_open=True), default=100.0, help="Mbit/s of each link, each way.")
+@click.option("--link", "profile", type=click.Choice(list(PROFILES)), default="ocean", help="Each worker's link.")
+@click.option("--rate", type=ABOVE_ZERO, help="Mbit/s each way, in place of the link's own rates.")
 @click.option("--steps", type=POSITIVE, default=60, help="DDP's loss after so many steps is the target.")
-@click.option("--batch", type=POSITIVE, default=2, help="Sequences per worker and step.")
-@click.option("--lr", type=click.FloatRange(0, min_open=True), default=5e-5, help="Peak learning rate.")
+@click.option("--batch", type=POSITIVE, default=16, help="Sequences of 64 tokens per worker and step.")
+@click.option("--lr", type=ABOVE_ZERO, default=2e-4, help="Peak learning rate.")
 @click.option("--seed", type=click.IntRange(0), default=0, help="Of the order of the data, and of dropout.")
 @click.option("--held-out", type=POSITIVE, default=64, help="Sequences to evaluate on.")
 @click.option("--eval-every", type=POSITIVE, default=5, help="Steps between evaluations; LocalSteps: --sync-every.")
 @click.option("--sync-every", type=POSITIVE, default=10, help="Steps between the rounds of LocalSteps.")
 @click.option("--powersgd-rank", type=POSITIVE, default=4)
+@click.option("--timed-steps", type=POSITIVE, default=3, help="Time a baseline for at least so many steps.")
+@click.option("--time-limit", type=click.FloatRange(0), default=120.0, help="Seconds after which it is extrapolated.")
+@click.option("--curves", is_flag=True, help="Time nothing; only compute the baselines' missing loss curves.")
 @click.option("--only", multiple=True, type=click.Choice(list(SYSTEMS)), help="Run only these; may be repeated.")
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default="finetune-results")
 @click.option("--report", is_flag=True, help="Run nothing; rebuild the table and the plot from the results in --out.")
 def main(
     text: TextIO | None, eval_every: int, sync_every: int, powersgd_rank: int, only: tuple[str, ...], out: Path,
-    report: bool, **shared: Any,
+    report: bool, curves: bool, timed_steps: int, time_limit: float, **shared: Any,
 ) -> None:  # fmt: skip
     if report:
-        results = saved_results(out)
-        save(results, out)
+        save(saved_results(out), out)
     else:
-        intervals = {
-            name: sync_every if name == "local" else eval_every for name in SYSTEMS if name in (only or SYSTEMS)
-        }
+        possible = BASELINES if curves else SYSTEMS
+        if others := set(only) - set(possible):
+            raise click.UsageError(f"--curves is for {', '.join(BASELINES)}, not for {', '.join(sorted(others))}")
+        chosen = [name for name in SYSTEMS if name in (only or possible)]
+        intervals = {name: sync_every if name == "local" else eval_every for name in chosen}
         if any(shared["steps"] % interval for interval in intervals.values()):
             raise click.UsageError(
                 f"--steps must be a multiple of --eval-every ({eval_every}) and --sync-every ({sync_every})"
             )
-        results = compare(text, shared, intervals, {"sync_every": sync_every, "rank": powersgd_rank}, out)
-    click.echo(f"{table(results)}\nPlot: {out / PLOT}")
+        options = {"sync_every": sync_every, "rank": powersgd_rank}
+        compare(text, shared, intervals, options, None if curves else (timed_steps, time_limit), out)
+    results = saved_results(out)
+    click.echo(f"{table(results)}\nPlot: {out / PLOT}" if results.runs else f"Loss curves: {out / RESULTS}")
 
 
 def compare(
-    file: TextIO | None, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, int], out: Path
-) -> Results:
+    file: TextIO | None, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, int],
+    timing: tuple[int, float] | None, out: Path,
+) -> None:  # fmt: skip
     """Run the systems that `intervals` names, and save after each."""
     if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
         raise click.ClickException("network namespaces need root, and the programs ip and tc: apt install iproute2")
     text = read_text(file)
     settings = Settings(text_sha256=hashlib.sha256(text.encode()).hexdigest(), **shared)
-    results = results_to_extend(out, settings)
+    results_to_extend(out, settings)
     for ending in (signal.SIGTERM, signal.SIGHUP):  # as Ctrl-C does, these end the workers and remove the network
         signal.signal(ending, signal.default_int_handler)
     with tempfile.TemporaryDirectory() as folder:
@@ -129,12 +153,29 @@ def compare(
         out.mkdir(parents=True, exist_ok=True)
         for name, interval in intervals.items():
             try:
-                target = None if name == "ddp" else results.target
-                results.runs[name] = measure(name, settings, options, tokens, interval, target)
+                measure(Trial(name, settings, options, tokens), interval, timing, out)
             except (KVStoreError, BrokenPipeError) as error:
                 raise click.ClickException(f"{name}: {error}") from error
-            save(results, out)
-    return results
+
+
+def measure(trial: Trial, interval: int, timing: tuple[int, float] | None, out: Path) -> None:
+    """Run one system and save it. `timing`: the limits of `Trial.time`; None computes only a baseline's curve."""
+    name, settings, saved = trial.system, trial.settings, results_to_extend(out, trial.settings)
+    target = None if name == "ddp" else saved.target
+    if name in BASELINES:
+        losses = saved.curves.get(name)
+        matches = losses and losses.label == trial.label and losses.curve[1].step == interval
+        if not (losses and matches and finished(losses.curve, settings.steps, target)):
+            losses = trial.train(Link(), interval, target)
+            with updating(out, settings) as results:
+                results.curves[name] = losses
+        if timing is None:
+            return
+        run = trial.time(losses, *timing)
+    else:
+        run = trial.train(settings.link, interval, target)
+    with updating(out, settings) as results:
+        results.runs[name] = run
 
 
 if __name__ == "__main__":

@@ -13,12 +13,10 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -28,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from scripts.bench.finetune.__main__ import POSITIVE, prepare, read_text
 from scripts.bench.finetune.driver import ROOT
 from scripts.bench.finetune.results import Settings
-from scripts.bench.network import FIRST, Network, execute, hosts, made
+from scripts.bench.network import FIRST, Link, Network, hosts, made
 
 WORKERS = 2
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -49,14 +47,11 @@ def run_on_hosts(network: Network, commands: Sequence[Sequence[str]], folder: Pa
     """Run one command on each host. As soon as one fails, end the others and raise with its output."""
     logs = [folder / f"host{rank}.log" for rank in range(network.workers)]
     with hosts(network, **variables) as job:
-        try:
-            for rank, command in enumerate(commands):
-                with logs[rank].open("w") as log:
-                    job.start_worker(rank, command, stdout=log, stderr=log)
-            while not any(codes := [process.poll() for process in job.started]) and None in codes and not received:
-                time.sleep(0.1)
-        finally:
-            kill_all(network)
+        for rank, command in enumerate(commands):
+            with logs[rank].open("w") as log:
+                job.start_worker(rank, command, stdout=log, stderr=log)
+        while not any(codes := [process.poll() for process in job.started]) and None in codes and not received:
+            time.sleep(0.1)
     if received:
         raise click.Abort
     failures = [
@@ -68,28 +63,14 @@ def run_on_hosts(network: Network, commands: Sequence[Sequence[str]], folder: Pa
         raise click.ClickException("\n".join(failures))
 
 
-def kill_all(network: Network) -> None:
-    """Kill every process on the network's hosts.
-
-    Signals to torchrun do not suffice: it defers SIGTERM for up to 300 s while it waits in its exit barrier, and its
-    workers outlive a SIGKILL.
-    """
-    for rank in range(network.workers):
-        listed = subprocess.run(["ip", "netns", "pids", network.host(rank)], capture_output=True, check=True)
-        for pid in listed.stdout.split():
-            with suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
-
-
 def measure(job: dict[str, Any], rate: float, latency: float, folder: Path) -> dict[str, Any]:
     """Run torchrun on each host of a new network, and return what rank 0 measured."""
-    network = Network(f"lora{os.getpid()}", WORKERS, latency)
+    network = Network(f"lora{os.getpid()}", WORKERS, Link(rate, rate, latency))
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     variables = {"HF_HUB_OFFLINE": "1", "PYTHONPATH": path, "TORCH_CPP_LOG_LEVEL": "ERROR", "KVSTORE_TRANSPORT": "tcp"}
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={WORKERS}", f"--master-addr={FIRST}"]
     program = ["-m", "scripts.bench.finetune.lora_worker", json.dumps(job), str(folder)]
     with made(network):
-        execute(network.limits(rate))
         commands = [[*torchrun, f"--node-rank={rank}", *program] for rank in range(WORKERS)]
         run_on_hosts(network, commands, folder, DMLC_PS_ROOT_URI="", **variables)  # the workers start the servers
     result: dict[str, Any] = json.loads((folder / "result.json").read_text())

@@ -16,14 +16,12 @@ import torch
 import torch.distributed as dist
 import transformers
 from safetensors.torch import load_file
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
 import kvstore
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
-from scripts.bench.finetune.results import Settings
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
+from scripts.bench.finetune.results import ALONE, Settings
 from scripts.bench.network import FIRST
-from scripts.bench.systems import ONE_BUCKET
+from scripts.bench.systems import wrap_in_ddp
 from scripts.examples.finetune import WARMUP, evaluate, train_step
 
 
@@ -33,7 +31,8 @@ class Worker:
     def __init__(self, system: str, rank: int, workers: int, settings: Settings, tokens: str) -> None:
         self._system, self._rank, self._workers, self._settings = system, rank, workers, settings
         sequences = load_file(tokens)
-        self._batches = sequences["train"][rank::workers].split(settings.batch)
+        batch = settings.batch * (settings.workers if system == "global" else 1)
+        self._batches = sequences["train"][rank::workers].split(batch)
         self._held_out = sequences["held_out"][rank::workers]
         self._model = self._wrapped = transformers.AutoModelForCausalLM.from_pretrained(settings.model).float()
         self._optimizer = torch.optim.AdamW(self._model.parameters(), settings.lr, fused=True)
@@ -42,15 +41,16 @@ class Worker:
         self._steps = 0
         torch.manual_seed(1000 * settings.seed + rank)  # for dropout
 
-    def start(self, options: dict[str, int]) -> None:
-        """Join the other workers and agree on the initial weights."""
+    def start(self, options: dict[str, int], timing_only: bool) -> None:
+        """Join the other workers. All have loaded the same weights, so no system sends them."""
         if self._system == "optimizer":
             kv, parameters = kvstore.create("dist_sync"), self._model.named_parameters()
             self._optimizer = DistributedOptimizer(self._optimizer, parameters, kv, {"type": "auto"})
         elif self._system == "local":
             self._after_step = LocalSteps(self._model, sync_every=options["sync_every"]).step
-        elif self._system != "single":
-            self._wrap_in_ddp(options)
+        elif self._system not in ALONE:
+            dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
+            self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)
 
     def train(self, until: int) -> None:
         for step in range(self._steps, until):
@@ -62,18 +62,6 @@ class Worker:
     def evaluate(self) -> float:
         """Return the summed loss of this worker's share of the held-out sequences."""
         return evaluate(self._model, self._held_out) * len(self._held_out)
-
-    def _wrap_in_ddp(self, options: dict[str, int]) -> None:
-        dist.init_process_group("gloo", init_method=f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
-        bucket = ONE_BUCKET if self._system == "powersgd" else None
-        self._wrapped = torch.nn.parallel.DistributedDataParallel(self._model, bucket_cap_mb=bucket)
-        if self._system == "fp16":
-            self._wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
-        elif self._system == "powersgd":
-            state = powersgd.PowerSGDState(None, matrix_approximation_rank=options["rank"], start_powerSGD_iter=2)
-            self._wrapped.register_comm_hook(state, powersgd.powerSGD_hook)
-        elif self._system == "hook":
-            self._wrapped.register_comm_hook(None, codec_hook())
 
 
 def main(system: str, rank: str, workers: str, settings: str, tokens: str) -> None:
