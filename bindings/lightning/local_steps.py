@@ -15,6 +15,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.optimizer.outer import sync_interval
+from kvstore.optimizer.rules import Merge
 
 log = logging.getLogger("kvstore")
 
@@ -30,7 +31,7 @@ class LocalStepsCallback(CommunicationCallback):
     Args:
         sync_every: optimizer steps between rounds. With manual optimization, each batch counts as one step.
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
-        compression_params, outer_lr, outer_momentum, delay, fragments: as for `kvstore.LocalSteps`.
+        compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
 
     Raises:
         NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.
@@ -46,6 +47,7 @@ class LocalStepsCallback(CommunicationCallback):
         compression_params: Mapping[str, Any] | str | None = AUTO,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
+        outer_merge: Merge | None = None,
         delay: int = 0,
         fragments: int = 1,
     ) -> None:
@@ -54,7 +56,8 @@ class LocalStepsCallback(CommunicationCallback):
         codec = dict(compression_params) if isinstance(compression_params, Mapping) else compression_params
         self._settings: dict[str, Any] = {
             "sync_every": self._sync_every, "replica_size": replica_size, "compression_params": codec,
-            "outer_lr": outer_lr, "outer_momentum": outer_momentum, "delay": delay, "fragments": fragments,
+            "outer_lr": outer_lr, "outer_momentum": outer_momentum, "outer_merge": outer_merge, "delay": delay,
+            "fragments": fragments,
         }  # fmt: skip
 
     @property

@@ -2,14 +2,14 @@
 rounding are those of MXNet 1.9.1.
 
 Every rule works element by element with single correctly rounded operations, so results do not depend on how a key is
-cut into chunks. Scalars are rounded to the value's dtype first, as MXNet does. Below, g is
-clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
+cut into chunks; the exception is diloco's spectral merge. Scalars are rounded to the value's dtype first, as MXNet
+does. Below, g is clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 from msgspec import Meta
@@ -17,11 +17,13 @@ from msgspec import Meta
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference import outer as reference
 from kvstore.optimizer.spec import Array, Optimizer, OptimizerParams, State
+from kvstore.optimizer.spectral import flatten_spectra
 from kvstore.terms import Key
 
 P = TypeVar("P", bound=OptimizerParams)
 Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]  # anything smaller is 0 in float32, and 0 / 0 would follow
+Merge: TypeAlias = Literal["spectral", "mean"]
 
 
 class Rates(NamedTuple):
@@ -139,11 +141,13 @@ class DilocoParams(MomentumParams, frozen=True, kw_only=True):
     """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
 
     With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
+    With `merge="spectral"`, the mean of a dense key goes through `optimizer/spectral` first. None is "mean".
     """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.7
     momentum: Decay = 0.9
     momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
+    merge: Merge | None = None
 
 
 class Diloco(MomentumRule[DilocoParams]):
@@ -157,6 +161,13 @@ class Diloco(MomentumRule[DilocoParams]):
     Params = DilocoParams
     mean = True
     pull_feedback = False
+
+    def update(
+        self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
+    ) -> Array:
+        if self.params.merge == "spectral":
+            flatten_spectra(grad, shape, offset)
+        return super().update(key, shape, offset, value, grad, state, step)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
         number = value.dtype.type

@@ -7,6 +7,7 @@ written during training reads a `_Frozen` view, for which the table sets aside e
 
 from __future__ import annotations
 
+import math
 import threading
 import weakref
 from functools import partial
@@ -112,7 +113,7 @@ class Table:
         for span in spans:
             views = {name: array[span] for name, array in state.items()}
             flat[span], views = rule.checked_update(
-                self.key, self.template.shape, span.start, value[span], flat[span], views, step
+                self.key, self._shape_for(rule), span.start, value[span], flat[span], views, step
             )
             for name, array in state.items():  # the rule may have put new arrays into the dictionary
                 array[span] = views[name]
@@ -125,11 +126,15 @@ class Table:
         tables = {name: array.reshape(self.master.shape) for name, array in state.items()}
         gathered = {name: table.take(ids, axis=0).reshape(-1) for name, table in tables.items()}
         value, gradient = self.master.take(ids, axis=0).reshape(-1), total.values.reshape(-1)
-        new, gathered = rule.checked_update(self.key, self.template.shape, 0, value, gradient, gathered, step)
+        new, gathered = rule.checked_update(self.key, self._shape_for(rule), 0, value, gradient, gathered, step)
         self.write(ids, new.reshape(shape))
         for name, table in tables.items():
             put_rows(table, ids, gathered[name].reshape(shape))
         self.state = state
+
+    def _shape_for(self, rule: Optimizer[Any]) -> tuple[int, ...]:
+        """An elementwise rule sees a vector: which rows it gets together depends on the number of servers."""
+        return (math.prod(self.template.shape),) if is_elementwise(type(rule)) else self.template.shape
 
     def frozen(self) -> dict[str, Any]:
         """Return the flat arrays as they are now, `Streamed`. Any thread may read them while the table changes."""

@@ -25,6 +25,7 @@ from kvstore.bindings.torch.states import Tensors, persistent_buffers
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ClosedError, ConfigError
+from kvstore.optimizer.rules import Merge
 from kvstore.parameters import convert_value
 from kvstore.store import KVStore
 from torch import Tensor
@@ -71,6 +72,7 @@ class LocalSteps:
         sync_every: int | None = None,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
+        outer_merge: Merge | None = None,
         replica_size: int | None = None,
         auto_resume: bool = True,
     ) -> None:
@@ -92,7 +94,7 @@ class LocalSteps:
         settings = {
             "every": every, "sync_every": sync_every, "outer_lr": outer_lr, "outer_momentum": outer_momentum,
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
-            "delay": delay, "fragments": fragments, "balance": balance,
+            "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
         }  # fmt: skip
         reshard(model)
         self._parameters = Parameters(model)

@@ -5,6 +5,7 @@ Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Mo
 - Each worker w takes H steps with its inner optimizer, from the shared weights x to x_w.
 - It pushes the pseudo-gradient x - x_w.
 - The servers average over the workers and take one step of the outer optimizer, `diloco`: SGD with Nesterov momentum.
+  By default they flatten the singular values of the mean first (`optimizer/spectral`).
 - All workers continue from the new x. Their inner optimizers keep their state.
 
 A worker thus communicates once every H steps, and its traffic can be compressed to two bits per element.
@@ -38,10 +39,11 @@ from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
 from kvstore.optimizer.jumps import distance, warn_of_dropped
 from kvstore.optimizer.local_steps.fragments import Fragment, dealt, is_void, wait_for_round
-from kvstore.optimizer.outer import DEFAULT, aliased, outer_optimizer, sync_interval
+from kvstore.optimizer.outer import aliased, is_default, outer_optimizer, sync_interval
 from kvstore.optimizer.pace import Pace, note_round, steps_after
-from kvstore.optimizer.rules import Decay
+from kvstore.optimizer.rules import Decay, Merge
 from kvstore.optimizer.schedules import Rate
+from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 from kvstore.terms import Key
@@ -88,6 +90,7 @@ class LocalSteps:
         sync_every: int | None = None,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
+        outer_merge: Merge | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         delay: int = 0,
         fragments: int = 1,
@@ -103,7 +106,10 @@ class LocalSteps:
             outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. If neither is given,
                 the rate is 1 and the momentum rises from 0 to 0.5 over 16 rounds. If one is given, the other is
                 DiLoCo's 0.7 or 0.9. Momentum defaults to 0 if `sync_every` is below 50 or the codec uses error
-                feedback, and without momentum the rate defaults to 1: the plain mean.
+                feedback, and without momentum the rate defaults to 1.
+            outer_merge: 'spectral' takes the square roots of the singular values of the mean pseudo-gradient, and keeps
+                its norm; 'mean' is the plain mean. None means 'spectral', unless `outer_lr` or `outer_momentum` is
+                given or the codec uses error feedback.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
             fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
@@ -113,7 +119,8 @@ class LocalSteps:
 
         Raises:
             ConfigError: the store is asynchronous or a gossip store.
-            ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum.
+            ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum or
+                the spectral merge.
             ArrayError: an array is read-only or not floating-point.
         """  # fmt: skip
         if not isinstance(kv, KVStore) or not kv.is_capable("optimizer") or kv.type.endswith("_async"):
@@ -126,7 +133,7 @@ class LocalSteps:
         delay = convert_value(delay, Annotated[int, Meta(ge=0, lt=every)], "delay", "LocalSteps")
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
-        outer = outer_optimizer(learning_rate, momentum, every, compression_params)
+        outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
         self.kvstore = kv
         self.sync_every = self.every = every
         self.delay = delay
@@ -135,14 +142,7 @@ class LocalSteps:
         do not begin at 0: so train `while local.steps < total`."""
         self.frozen: Container[Key] = ()
         """The names of arrays that are no longer trained. The outer momentum does not move them."""
-        kv.set_optimizer(outer)
-        if outer is DEFAULT:  # a resumed job keeps the settings it began with, whatever the default was then
-            kv._restore_optimizer_settings()
-        self._token = _LATEST[kv] = object()
-        if compression_params is not None:
-            kv.set_gradient_compression(compression_params)
-        elif kv.is_capable("compression"):
-            kv.clear_gradient_compression()
+        self._token = _take_over(kv, outer, compression_params)
         self._balance = balance
         self._pace = Pace(every, kv.rank, kv.num_workers)
         if balance:
@@ -454,6 +454,19 @@ class LocalSteps:
             else:
                 write_into(named[key], value, key, copy=copy_past_caches)
         return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if renewed else arrays
+
+
+def _take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
+    """Set the store's optimizer and compression, and return the token of its new owner."""
+    kv.set_optimizer(outer)
+    if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
+        kv._restore_optimizer_settings()
+    token = _LATEST[kv] = object()
+    if compression_params is not None:
+        kv.set_gradient_compression(compression_params)
+    elif kv.is_capable("compression"):
+        kv.clear_gradient_compression()
+    return token
 
 
 def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:

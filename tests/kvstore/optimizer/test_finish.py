@@ -25,7 +25,7 @@ def listed(weights):
 def test_the_last_round_is_the_mean_and_happens_once(make_job):
     def train(store):
         weights = start()
-        local = kvstore.LocalSteps(store, weights, 6, compression_params=None)
+        local = kvstore.LocalSteps(store, weights, 6, outer_merge="mean", compression_params=None)
         train_until(local, weights, 6)
         local.finish(weights)
         assert store.round == 1, "the workers have the same weights after a round"

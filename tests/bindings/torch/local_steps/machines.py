@@ -22,7 +22,7 @@ import kvstore
 from kvstore.bindings.torch import LocalSteps
 
 FOLDER, NESTED = Path(sys.argv[1]), "nested" in sys.argv
-EXACT = {"sync_every": 4, "compression_params": None}
+EXACT = {"sync_every": 4, "outer_merge": "mean", "compression_params": None}
 
 
 def model(seed):

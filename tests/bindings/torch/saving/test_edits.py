@@ -54,7 +54,7 @@ class Run:
             self.net[place].requires_grad_(False)
         self.local = self.trainer = None
         if binding in ("LocalSteps", "delayed"):
-            settings = {"compression_params": None, **settings}
+            settings = {"compression_params": None, "outer_merge": "mean", **settings}
             settings |= {"delay": 1, "fragments": 2} if binding == "delayed" else {}
             self.local = LocalSteps(self.net, 4, store, **settings)
         elif binding == "Trainer":
