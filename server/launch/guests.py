@@ -189,13 +189,15 @@ class Reception:
         for node in self.guests.by_node:
             self._tell(node)
 
-    def end(self, code: int, text: str, hurries: Callable[[], bool]) -> None:
+    def end(self, code: int, text: str, hurries: Callable[[], bool], say: Callable[[str], None]) -> None:
         """Tell all guests that the job is over: see `Orders`. Wait out an outage, unless the launcher `hurries`."""
         deadline = time.monotonic() + FAREWELL
         self.halt(code=code, text=text)
         while self.guests.responding and not (hurries() and time.monotonic() > deadline):
             self.guests.halt(code=code, text=text)  # for those who arrive now
             self.receive(0.02)
+            for line in self.guests.take_news():
+                say(line)
 
     def close(self) -> None:
         self._transport.close()

@@ -106,6 +106,7 @@ class Supervision:
     first_loss: of a job that goes on: which process failed first, and its exit code.
     replaced: when workers were replaced.
     guests: how many workers are known to run on other machines.
+    finished: the ranks of remote workers that took part and exited with code 0.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
     lost_workers: the host of each worker that the scheduler had given up while the job ran, by rank.
@@ -125,6 +126,7 @@ class Supervision:
     first_loss: tuple[str, int] | None = None
     replaced: list[float] = field(default_factory=list)
     guests: int = 0
+    finished: set[int] = field(default_factory=set)
     outcome: dict[int, str] | None = None
     lost_servers: list[Process] = field(default_factory=list)
     lost_workers: dict[int, str] = field(default_factory=dict)
@@ -373,6 +375,8 @@ class Supervision:
             case Phase.GRACE if self.plan.share is not None:
                 if late:
                     self._end()
+            case Phase.RUNNING | Phase.LEAVING if self._all_finished and self._deadline == math.inf:
+                self._enter(Phase.LEAVING, now + self.plan.drain)  # a scheduler that was just replaced may not know
             case Phase.RUNNING if not self.workers and self.plan.elsewhere < self.plan.workers:
                 # Those elsewhere are done when the scheduler says so.
                 self._enter(Phase.LEAVING, math.inf if self.plan.elsewhere else now + self.plan.drain)
@@ -390,6 +394,11 @@ class Supervision:
                 left = f"up to {self._deadline - now:.0f} s more for {who} to exit"
                 return [Say(f"{self.verdict}; waiting {left}. Ctrl-C ends the job now")]
         return []
+
+    @property
+    def _all_finished(self) -> bool:
+        """Whether all remote workers of a job with servers have finished, and no worker runs."""
+        return 0 < self.plan.elsewhere == len(self.finished) and not (self.plan.gossip or self.workers or self.guests)
 
     def _others_train(self) -> bool:
         return bool(self.workers or self.plan.elsewhere)

@@ -111,7 +111,10 @@ def supervise(
                 supervision = Supervision(plan, supervision.restarts)
         finally:
             if gateway is not None:
-                gateway.reception.end(*farewell, hurries=lambda: bool(caught) or supervision.interrupted)
+                say = partial(_say, sinks[1])
+                gateway.reception.end(*farewell, hurries=lambda: bool(caught) or supervision.interrupted, say=say)
+                if supervision.losses:
+                    say(supervision.losses)
 
 
 def _resumed(plan: Plan, err: Sink) -> Plan:
@@ -188,8 +191,6 @@ class _Launch:
                     f"stores:\n  torchrun --nproc-per-node {self.plan.workers} --no-python "
                     f"{shlex.join(self.plan.command)}"
                 )
-        if self.supervision.losses and not self.supervision.again:
-            self._say(self.supervision.losses)
 
     # --- starting -------------------------------------------------------------------------------------------------
 
@@ -356,6 +357,8 @@ class _Launch:
                 # A newcomer to a gossip job has a rank there that we do not know, so the scheduler is not told.
                 if process.rank < self.plan.workers or not isinstance(action, Exited):
                     self._act([action])
+        elif took_part:
+            self.supervision.finished.add(guest.rank)
         # A guest whose worker finished well stays while restarts are left: the whole job may yet start again.
         may_start_again = state == State.LEFT and not told.code and self.supervision.restarts
         if not may_start_again and not self.supervision.cut_short:

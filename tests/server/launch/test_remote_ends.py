@@ -1,4 +1,4 @@
-"""The last line of a launch with remote workers names those that the job lost."""
+"""How a launch with remote workers ends: when, and with which of them named as lost."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import signal
 from kvstore.network.messages import ProcessStatus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.supervision import Supervision
+from kvstore.server.launch.supervision import Phase, Supervision
 from kvstore.terms import Role
 
 
@@ -46,3 +46,14 @@ def test_workers_that_end_because_the_job_is_stopped_are_not_named():
     supervision.signalled(signal.SIGINT, 1.0)
     supervision.hear_status(status("lost", "lost", "lost"))
     assert supervision.losses == ""
+
+
+def test_the_launch_ends_when_all_workers_have_finished_even_if_the_scheduler_missed_it():
+    supervision = job()
+    supervision.exited(Process(Role.WORKER, 0), 0, 1.0)
+    for rank, now in ((1, 100.0), (2, 200.0)):
+        supervision.finished.add(rank)
+        supervision.tick(now)
+        assert supervision.phase is Phase.LEAVING
+    supervision.tick(200.0 + supervision.plan.drain)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
