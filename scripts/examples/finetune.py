@@ -62,13 +62,13 @@ def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every:
         optimizer = DistributedOptimizer(optimizer, model.named_parameters(), kv, {"type": "auto"})
     batches = data[kv.rank :: kv.num_workers].split(batch)
     for step in range(steps):
-        if kv.rank == 0 and step % 50 == 0:
+        if kv.local_rank == 0 and step % 50 == 0:
             print(f"step {step}: held-out loss {evaluate(model, held_out.to(device)):.4f}", flush=True)
         train_step(model, optimizer, batches[step % len(batches)].to(device))
         schedule.step()
         if local is not None:
             local.step()
-    if kv.rank == 0:
+    if kv.local_rank == 0:  # all ranks hold the same weights, so each machine saves its own copy
         model.save_pretrained(out)
         AutoTokenizer.from_pretrained(name).save_pretrained(out)
         print(f"step {steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}, saved in {out}")
