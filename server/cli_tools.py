@@ -18,7 +18,7 @@ from kvstore.config import ENVIRONMENT, FORMAT, Config, checked_level, read_conf
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.gossip.settings import read_gossip_settings
 from kvstore.server.tables import remark
-from kvstore.units import ELEMENTS, MILLISECONDS, SECONDS, Unit, read_count
+from kvstore.units import ELEMENTS, MILLISECONDS, SECONDS, Unit, read_count, read_number
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -194,10 +194,27 @@ def _parameter_count(text: str) -> float:
     return count
 
 
+def _packet_loss(text: str) -> float:
+    """Read `--loss`. A bare number between 0 and 1 could be a percentage or a fraction, so it is refused."""
+    number = text.strip().removesuffix("%")
+    try:
+        percent = float(read_number(number))
+    except ValueError:
+        raise click.BadParameter(f"{text!r}, allowed: a percentage such as 0.1%") from None
+    if 0 < percent < 1 and number == text.strip():
+        raise click.BadParameter(f"{text!r} could mean {percent:g}% or {100 * percent:g}%; write one of these")
+    if not 0 <= percent < 100:
+        raise click.BadParameter(f"{text!r}, allowed: at least 0% and less than 100%")
+    return percent / 100
+
+
 @click.command(context_settings={"show_default": True})
 @click.option("--bandwidth", default="100Mbit/s", metavar="RATE", help=_BANDWIDTH)
+@click.option("--upload", metavar="RATE", help="A worker's upload rate, if it differs from --bandwidth.")
+@click.option("--download", metavar="RATE", help="A worker's download rate, if it differs from --bandwidth.")
+@click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
 @click.option(
-    "--latency", type=Amount(MILLISECONDS, "duration"), default="1ms",
+    "--latency", "--rtt", type=Amount(MILLISECONDS, "duration"), default="1ms",
     help="Round-trip time between workers, as ping shows it. A bare number is in ms.",
 )  # fmt: skip
 @click.option("--workers", type=click.IntRange(2), default=4, metavar="N", help="Number of workers.")
@@ -213,16 +230,24 @@ def _parameter_count(text: str) -> float:
     "--codec", "chosen", metavar="TYPE[,NAME=VALUE...]", multiple=True, default=["auto"],
     help="Codec to measure and compare; repeatable. Except with auto, pulls are uncompressed unless you add pull=auto.",
 )  # fmt: skip
-def plan(bandwidth: str, latency: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...]) -> int:
+def plan(
+    bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
+    **rates: str | None,
+) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
     Predicts each method's step time, utilization (the fraction of time spent computing) and traffic per worker.
+    Where the workers' links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
 
-    job = planning.Job(workers, params, step_time, parse_bandwidth(bandwidth), latency / 1000)
-    planning.print_plan(job, planning.ways(job, {text: planning.measure_codec(text, workers) for text in chosen}))
+    both = parse_bandwidth(bandwidth)
+    given = {name: parse_bandwidth(text, f"--{name}") for name, text in rates.items() if text is not None}
+    upload, download = given.get("upload", both), given.get("download", both)
+    job = planning.Job(workers, params, step_time, upload, latency / 1000, loss, download)
+    codecs = {text: planning.measure_codec(text, workers) for text in chosen}
+    planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     return 0
 
 

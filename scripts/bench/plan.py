@@ -2,7 +2,8 @@
 
     python scripts/bench/plan.py        # as root; six minutes
 
-The links are those of `slow_links.py`. Steps sleep in place of computing, since all workers share this machine's cores.
+The links are those of `slow_links.py`, with CUBIC, which `plan` assumes.
+Steps sleep in place of computing, since all workers share this machine's cores.
 Exits with 1 when a prediction is off by more than 15 %.
 """
 
@@ -58,10 +59,11 @@ POINTS = (
 
 def measured(point: Point) -> float:
     """Seconds of a step."""
+    shared = {**point._asdict(), "congestion": "cubic"}
     if point.way == LOCAL:
-        options = {**point._asdict(), "task": "local", "every": 50, "rounds": 2, "delay": 0, "speeds": []}
+        options = {**shared, "task": "local", "every": 50, "rounds": 2, "delay": 0, "speeds": []}
         return 1 / float(run("LocalSteps", point.rate, options)[0]["steps_per_second"])
-    found = run(SYSTEM_OF.get(point.way, point.way), point.rate, {**point._asdict(), "task": "exchange", "rounds": 3})
+    found = run(SYSTEM_OF.get(point.way, point.way), point.rate, {**shared, "task": "exchange", "rounds": 3})
     return float(statistics.median(seconds for worker in found for seconds in worker["seconds"]))
 
 

@@ -266,7 +266,7 @@ _out = click.option("--out", type=click.Path(), help="Add a line of JSON for eac
 @_out
 @click.option("--model", type=click.Choice(list(MODELS)), default="mlp", show_default=True, help="Whose gradients.")
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
-@click.option("--congestion", help="TCP's rule for congestion, such as cubic; else that of this machine.")
+@click.option("--congestion", help="TCP's congestion control, such as cubic; by default this machine's.")
 def exchange_command(rate: float, workers: int, only: tuple[str, ...], out: str | None, **options: Any) -> None:
     """Time the exchange of a model's gradients."""
     _compare(rate, only, out, 0.0, {"task": "exchange", "workers": workers, **options})

@@ -31,16 +31,27 @@ from typing import Any, NamedTuple
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
+from kvstore.compression.policy import AUTO
 from kvstore.errors import KVStoreError
+from kvstore.server.measure import plan
 from scripts.bench.network import FIRST, PROFILES, Hosts, Link, Network, hosts, inside, made, traffic
 
 SYSTEMS = {
     "hook": "`codec_hook()`",
     "optimizer": "`DistributedOptimizer`",
     "local": "`LocalSteps`",
-    "powersgd": "PowerSGD, rank 2",
+    "powersgd": f"PowerSGD, rank {plan.POWERSGD_RANK}",
+    "ddp": "DDP",
 }
+"""The last takes minutes per exchange on a lossy link, so it runs only if `--only` names it."""
+PLANNED = {
+    "hook": "codec_hook, auto",
+    "optimizer": "servers, auto",
+    "local": "50 local steps, auto",
+    "powersgd": f"PowerSGD hook, rank {plan.POWERSGD_RANK}",
+    "ddp": "DistributedDataParallel",
+}
+"""The names that `gradkv plan` has for them."""
 WITH_SERVERS = ("optimizer", "local")
 BLOCK = [(1536, 512), (512, 512), (2048, 512), (512, 2048)]
 """The weights of a transformer's layer of width 512."""
@@ -88,7 +99,7 @@ def work(job: Job, folder: Path) -> None:
             training = Training(model, optimizer, after=LocalSteps(model, sync_every=1).step)
         else:
             dist.init_process_group("gloo")
-            training = Training(wrap_in_ddp(model, job.system, powersgd_rank=2, skip_warm_up=True), optimizer)
+            training = Training(wrap_in_ddp(model, job.system, plan.POWERSGD_RANK, skip_warm_up=True), optimizer)
         for _ in range(WARM + job.rounds):
             training.step(lambda model: model())
             print(time.monotonic(), traffic()[1], file=marks)
@@ -216,17 +227,23 @@ def exchange(profiles: list[str], only: list[str], millions: float, congestion: 
     possible = WITH_SERVERS if options["launch"] else tuple(SYSTEMS)
     if others := set(only) - set(possible):
         raise click.UsageError(f"--launch cannot run {', '.join(sorted(others))}: DDP does not connect through NAT")
-    warm_up(CompressionPolicy.parse(AUTO), announce=True)
+    codecs = {"auto": plan.measure_codec("auto", options["workers"])}  # this also compiles the kernels, once for all
+    powersgd = plan.measure_powersgd()
     blocks = round(millions * 1e6 / BLOCK_SIZE)
     click.echo(f"{blocks * BLOCK_SIZE / 1e6:.1f} million parameters, {options['workers']} workers\n")
-    echo_head("link", "system", "limit, s", "exchange, s", "times the limit", "start-up, s", "bits per parameter")
+    echo_head("link", "system", "limit, s", "exchange, s", "times the limit", "start-up, s", "bits sent", "`plan`, s")
     for profile in profiles:
-        for system in only or possible:
+        for system in only or [name for name in possible if name != "ddp"]:
             job, link = Job(system, blocks, **options), replace(PROFILES[profile], congestion=congestion)
             found, least = measure(job, link), limit(job, link)
+            planned = plan.Job(
+                job.workers, blocks * BLOCK_SIZE, 0, link.up * 125e3, link.rtt, link.loss, link.down * 125e3
+            )
+            way = next(way for way in plan.ways(planned, codecs, powersgd) if way.name == PLANNED[system])
+            predicted = "" if job.launch else f"{way.round_seconds(planned):.2f}"
             click.echo(
                 f"| `{profile}` | {SYSTEMS[system]} | {least:.2f} | {found.seconds:.2f} | {found.seconds / least:.1f} "
-                f"| {found.start_up:.1f} | {8 * found.sent / (blocks * BLOCK_SIZE):.2f} |"
+                f"| {found.start_up:.1f} | {8 * found.sent / (blocks * BLOCK_SIZE):.2f} | {predicted} |"
             )
 
 

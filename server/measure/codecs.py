@@ -67,14 +67,14 @@ class Figure:
         return push + self.raw_bytes / bandwidth
 
 
-def parse_bandwidth(text: str) -> float:
+def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
     """Return the bytes per second of a rate that `units.read_rate` reads. Raises ParameterError."""
     try:
         rate = float(read_rate(text))
     except ValueError as error:
-        raise wrong_parameter("--bandwidth", "bandwidth", text, str(error)) from None
+        raise wrong_parameter(option, "bandwidth", text, str(error)) from None
     if not 0 < rate < np.inf:
-        raise wrong_parameter("--bandwidth", "bandwidth", text, "a rate above 0, such as 1gbit")
+        raise wrong_parameter(option, "bandwidth", text, "a rate above 0, such as 1gbit")
     return rate
 
 

@@ -1,15 +1,19 @@
 """`kvstore-server plan`: which way of training suits a link, as predicted from bytes, delays and computing.
 
-A round takes `bytes / bandwidth + trips * latency`, plus `computing` seconds to encode and decode. Gradients that are
-sent during the backward pass overlap with it, which hides up to two thirds of a step. With local steps nothing
-overlaps, but there is only one round in `every` steps. Bytes are those of the busiest link, in one direction.
-`scripts/bench/plan.py` compares the predictions with real runs.
+A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window limits its connections. TCP's slow start
+and retransmissions add to that, and `computing` seconds to encode and decode. Gradients that are sent during the
+backward pass overlap with it, which hides up to two thirds of a step. With local steps nothing overlaps, but there is
+only one round in `every` steps. Bytes are those of the busiest link, in one direction.
+`scripts/bench/plan.py` and `wan.py` compare the predictions with real runs.
 """
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
@@ -17,6 +21,8 @@ from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
+from kvstore.network.bandwidth import FAR
+from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
 from kvstore.server.tables import console, table
 
@@ -34,6 +40,11 @@ UNEVEN = 1.2
 """How much longer gloo's all-to-all takes than its bytes need: its streams share a link unevenly, and all wait for the
 slowest. A ring has one stream per link, and the servers' connections limit their buffers to prevent it."""
 DAY = 86_400.0
+PACKET = 1448
+"""Bytes of payload in a TCP packet."""
+FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
+"""Bytes in flight on a TCP connection after a pause, and at most with a stock Linux's buffers."""
+POWERSGD_RANK = 4
 
 
 @dataclass(frozen=True)
@@ -41,7 +52,8 @@ class Job:
     """What is to be trained, and over which links.
 
     elements: parameters of the model, float32. step: seconds that one training step computes. bandwidth: bytes per
-    second of each worker's link, both ways. latency: seconds there and back.
+    second that each worker can upload, and also download unless `download` is given. latency: seconds there and back.
+    loss: the probability that a packet is lost.
     """
 
     workers: int
@@ -49,6 +61,32 @@ class Job:
     step: float
     bandwidth: float
     latency: float
+    loss: float = 0.0
+    download: float | None = None
+
+    @property
+    def rate(self) -> float:
+        """Bytes of payload per second. Every worker sends as much as it receives, so the slower direction decides."""
+        return min(self.bandwidth, self.download or math.inf) / HEADERS
+
+    @property
+    def window(self) -> float:
+        """Bytes that a CUBIC connection sustains per round trip: the greater of its own and Reno's mean window."""
+        if not self.loss:
+            return LARGEST_WINDOW
+        return min(PACKET * max(1.054 * (self.latency / self.loss) ** 0.75, 1.22 / self.loss**0.5), LARGEST_WINDOW)
+
+    def throughput(self, connections: int) -> float:
+        """Bytes of payload per second over so many connections."""
+        return min(self.rate, connections * self.window / self.latency) if self.latency else self.rate
+
+    def tcp_delay(self, size: float, connections: int) -> float:
+        """Seconds that slow start and retransmission add to a transfer of `size` bytes after a pause."""
+        in_flight = min(self.throughput(connections) * self.latency, size)
+        growth = max(in_flight / (connections * FIRST_WINDOW), 1.0)
+        slow_start = math.log2(growth) - (1 - 1 / growth)  # the window doubles in each round trip
+        retransmission = 1 - (1 - self.loss) ** (in_flight / PACKET)  # a loss in the last window costs a round trip
+        return (slow_start + retransmission) * self.latency
 
 
 @dataclass(frozen=True)
@@ -71,6 +109,7 @@ class Way:
     """One way of training. `code`: what switches it on. `every`: steps from one round to the next.
 
     `gathered`: the share of the gradients that is computed before the first of them leaves. `uneven`: see `UNEVEN`.
+    `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
     """
 
     name: str
@@ -81,15 +120,23 @@ class Way:
     every: int = 1
     gathered: float = 0.0
     uneven: float = 1.0
+    connections: int = 1
+    for_comparison: bool = False
 
     @property
     def title(self) -> str:
         """The name as users see it."""
         return self.name.replace(", raw", ", uncompressed")
 
+    def round_seconds(self, job: Job) -> float:
+        """Predict the time of an exchange that overlaps with nothing."""
+        by_link = self.uneven * self.bytes / job.rate + self.trips * job.latency
+        by_window = self.bytes / job.throughput(self.connections)
+        return max(by_link, by_window) + job.tcp_delay(self.bytes, self.connections) + self.computing
+
     def seconds(self, job: Job) -> float:
         """Predict the time of a step."""
-        round_seconds = self.uneven * HEADERS * self.bytes / job.bandwidth + self.trips * job.latency + self.computing
+        round_seconds = self.round_seconds(job)
         if self.every > 1:
             return job.step + round_seconds / self.every
         hidden = job.step * BACKWARD * (1 - self.gathered)
@@ -100,15 +147,18 @@ class Way:
         return HEADERS * self.bytes / self.every * DAY / self.seconds(job)
 
 
-def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
+def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float = 0.0) -> list[Way]:
     """Return all ways that are compared, with servers on the workers' hosts.
 
-    `codecs` has the codings of pushes and of pulls, by texts such as 'qsgd,bits=8'.
+    `codecs` has the codings of pushes and of pulls, by texts such as 'qsgd,bits=8'. `powersgd` is the result of
+    `measure_powersgd`.
     """
     n, size = job.workers, 4 * job.elements
     others = (n - 1) / n  # the share of the servers that are on other hosts
     ring = 2 * (n - 1)  # trips of gloo's ring all-reduce, which goes around all workers twice
     bucket = BUCKET / max(size, BUCKET)
+    far = job.latency >= FAR  # then our methods have a stream of many connections to every other host
+    ours = partial(Way, connections=(n - 1) * (MAX_CONNECTIONS if far else 1))
 
     def servers(push: Coding, pull: Coding, outer: bool = False) -> tuple[float, float, float]:
         """Bytes, trips and seconds of a round. TCP takes about one trip more to come up to speed."""
@@ -118,28 +168,43 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]]) -> list[Way]:
         return others * size * (push.share + pull.share), 2.0, HANDLING * size * (worker + server)
 
     def all_reduce(push: Coding) -> tuple[float, float, float]:
-        """The same for `codec_hook`. Each stage exchanges sizes, then bytes, for one bucket after another."""
+        """The same for `codec_hook`. Each stage exchanges sizes, then bytes, for one bucket after another.
+
+        Over streams it sends all buckets without waiting, and needs as many trips as the servers.
+        """
         encode, decode = HANDLING * size * push.encode, HANDLING * size * push.decode
         if n > 2 and push.two_stages:
-            return 2 * others * size * push.share, 4 / bucket, encode * (1 + 1 / n) + 2 * decode
-        return (n - 1) * size * push.share, 2 / bucket, encode + n * decode
+            return 2 * others * size * push.share, 2 if far else 4 / bucket, encode * (1 + 1 / n) + 2 * decode
+        return (n - 1) * size * push.share, 2 if far else 2 / bucket, encode + n * decode
 
     wrapped = "DistributedOptimizer(optimizer, model.named_parameters()"
     found = [
-        Way("DistributedDataParallel", "no code change", 2 * others * size, ring, gathered=bucket),
-        Way("servers, raw", f"{wrapped})", *servers(Coding(), Coding())),
+        Way("DistributedDataParallel", "no code change", 2 * others * size, ring / bucket, gathered=bucket),
+        _powersgd(job, powersgd),
+        ours("servers, raw", f"{wrapped})", *servers(Coding(), Coding())),
     ]
     for name, (push, pull) in codecs.items():
         params = codec_fields(name)
         hook = f"model.register_comm_hook(None, codec_hook({params}))"
         if push.suits_hook:
-            uneven = UNEVEN if n > 2 else 1.0
-            found.append(Way(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
-        found.append(Way(f"servers, {name}", f"{wrapped}, compression_params={params})", *servers(push, pull)))
+            uneven = UNEVEN if n > 2 and not far else 1.0
+            found.append(ours(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
+        found.append(ours(f"servers, {name}", f"{wrapped}, compression_params={params})", *servers(push, pull)))
         for every in (50, 100, 500):
             code = f"LocalSteps(model, sync_every={every}, compression_params={params})"
-            found.append(Way(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
+            found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
     return found
+
+
+def _powersgd(job: Job, seconds_per_byte: float) -> Way:
+    """PyTorch's PowerSGD hook: three ring all-reduces after the backward pass, of vectors and of the two factors.
+
+    A layer of a transformer has 12 width² parameters, and 16 width rows and columns. The width is an estimate.
+    """
+    n, size, width = job.workers, 4 * job.elements, 2 * job.elements ** (1 / 3)
+    sent = 2 * (n - 1) / n * size * min(POWERSGD_RANK * 16 / (12 * width), 1.0)
+    trips, computing = 3 * 2 * (n - 1), HANDLING * size * seconds_per_byte
+    return Way(f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True)
 
 
 def best_first(found: Sequence[Way], job: Job) -> list[Way]:
@@ -155,7 +220,7 @@ def recommended(found: Sequence[Way], job: Job) -> Way:
     """
     if job.step / found[0].seconds(job) >= BUSY:
         return found[0]
-    ordered = best_first(found, job)
+    ordered = [way for way in best_first(found, job) if not way.for_comparison]
     busy = [way for way in ordered if job.step / way.seconds(job) >= BUSY]
     return min(busy, key=lambda way: way.every) if busy else ordered[0]
 
@@ -166,11 +231,21 @@ def verdict(found: Sequence[Way], job: Job) -> str:
     use = job.step / way.seconds(job)
     text = f"Recommended: {way.title}: {way.code}. Workers then compute {_percent(use)} of the time."
     if way.every > 1:
-        exact = min((other for other in found if other.every == 1), key=lambda other: other.seconds(job))
-        limit = "encoding and decoding" if exact.computing > exact.bytes / job.bandwidth else "bandwidth"
+        every_step = (other for other in found if other.every == 1 and not other.for_comparison)
+        exact = min(every_step, key=lambda other: other.seconds(job))
+        limit = _bottleneck(exact, job)
         text += f" Synchronizing every step, {limit} would limit that to {_percent(job.step / exact.seconds(job))}."
         text += " Synchronizing less often than recommended lets the workers' models diverge, which costs accuracy."
     return text
+
+
+def _bottleneck(way: Way, job: Job) -> str:
+    """Name the largest part of a round."""
+    sending = way.bytes / job.rate
+    waiting = way.round_seconds(job) - way.computing - way.uneven * sending
+    parts = {"bandwidth": sending, "latency and packet loss" if job.loss else "latency": waiting}
+    parts["encoding and decoding"] = way.computing
+    return max(parts, key=parts.__getitem__)
 
 
 def _percent(share: float) -> str:
@@ -197,11 +272,31 @@ def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
     return coding(params), Coding() if params.pull == "none" else coding(params.pull)
 
 
+def measure_powersgd() -> float:
+    """Return the seconds per byte of a gradient that PowerSGD's products and error feedback take here."""
+    matrix = np.random.default_rng(0).standard_normal((2048, 1024), np.float32)
+    error, factor, seconds = np.zeros_like(matrix), matrix[:1024, :POWERSGD_RANK].copy(), []
+    for _ in range(3):
+        start = time.perf_counter()
+        error += matrix
+        basis = np.linalg.qr(error @ factor)[0]
+        error -= basis @ (error.T @ basis).T
+        seconds.append(time.perf_counter() - start)
+    return min(seconds) / matrix.nbytes
+
+
+def _link(job: Job) -> str:
+    rates = f"{job.bandwidth * 8 / 1e6:g} Mbit/s"
+    if job.download not in (None, job.bandwidth):
+        rates += f" up, {(job.download or 0) * 8 / 1e6:g} Mbit/s down"
+    return f"{rates} and {job.latency * 1000:g} ms" + (f" with {job.loss * 100:g}% packet loss" if job.loss else "")
+
+
 def print_plan(job: Job, found: Sequence[Way]) -> None:
     """Print what was assumed, a row for each way, and the code that switches the recommended one on."""
     count = f"{job.elements / 1e9:g} billion" if job.elements >= 1e9 else f"{job.elements / 1e6:g} million"
     console().print(
-        f"{job.workers} workers, links of {job.bandwidth * 8 / 1e6:g} Mbit/s and {job.latency * 1000:g} ms, "
+        f"{job.workers} workers, links of {_link(job)}, "
         f"{count} parameters, {job.step:g} s per step. See --help to change these. "
         "Methods with servers assume one on each worker's machine, as under torchrun and Slurm."
     )
@@ -212,4 +307,10 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
         name = f"> {way.title}" if way is best else way.title
         shown.add_row(name, f"{seconds:.3f}", _percent(job.step / seconds), f"{day:.0f}")
     console().print(shown)
+    if job.throughput(1) < job.rate:
+        console().print(
+            f"One TCP connection carries only {job.throughput(1) * 8 / 1e6:.3g} Mbit/s on this link, with Linux's "
+            "default settings. DistributedDataParallel and PowerSGD send over one."
+        )
+    console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
     console().print(verdict(found, job))

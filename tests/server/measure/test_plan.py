@@ -48,10 +48,75 @@ def test_backward_hides_an_exchange_that_is_shorter() -> None:
     assert seconds(replace(SLOW, bandwidth=1.25e9))["DistributedDataParallel"] == pytest.approx(0.4)
 
 
-def test_delays_count_once_for_each_trip() -> None:
-    near, far = (seconds(replace(SLOW, latency=latency)) for latency in (0.0, 0.1))
-    assert far["DistributedDataParallel"] - near["DistributedDataParallel"] == pytest.approx(0.6)
+def rounds(job: Job) -> dict[str, float]:
+    return {way.name: way.round_seconds(job) for way in ways(job, AUTO)}
+
+
+@pytest.mark.parametrize(("elements", "buckets"), [(5e6, 1), (25 << 20, 4)])
+def test_ddp_needs_round_trips_for_each_bucket_and_our_methods_do_not(elements: float, buckets: int) -> None:
+    """At this rate a connection's first window covers a round trip, so there is no slow start."""
+    near, far = (rounds(replace(SLOW, elements=elements, bandwidth=1e5, latency=latency)) for latency in (0.0, 0.1))
+    assert far["DistributedDataParallel"] - near["DistributedDataParallel"] == pytest.approx(0.6 * buckets)
+    assert far["PowerSGD hook, rank 4"] - near["PowerSGD hook, rank 4"] == pytest.approx(1.8)
     assert far["servers, raw"] - near["servers, raw"] == pytest.approx(0.2)
+    assert far["codec_hook, auto"] - near["servers, auto"] == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize(
+    ("mbit", "latency", "loss", "one", "many"),
+    [(100, 0.06, 0, 100, 100), (100, 0.15, 0.001, 3.5, 100), (20, 0.04, 0.005, 5.0, 20), (500, 0.15, 0, 160, 500)],
+    ids=["continent", "ocean", "home", "long-fat"],
+)
+def test_loss_and_the_window_limit_one_connection(
+    mbit: int, latency: float, loss: float, one: float, many: int
+) -> None:
+    job = Job(2, 1e6, 1.0, mbit * 125e3 * HEADERS, latency, loss)
+    assert [job.throughput(count) / 125e3 for count in (1, 64)] == pytest.approx([one, many], rel=0.01)
+
+
+def test_across_an_ocean_only_many_connections_fill_the_link() -> None:
+    job = replace(SLOW, workers=2, latency=0.15, loss=0.001)
+    found = rounds(job)
+    assert found["DistributedDataParallel"] == pytest.approx(50e6 / (3.5 * 125e3), rel=0.01)
+    # 0.25 s of bytes and two trips; half a trip of slow start; 1295 packets in flight lose one in 73 % of the rounds.
+    assert found["servers, auto"] == found["codec_hook, auto"] == pytest.approx(0.25 + 0.15 * 3.24, abs=0.002)
+    assert "latency and packet loss would limit" in verdict(ways(job, AUTO), job)
+
+
+def test_the_slower_direction_decides() -> None:
+    slower = seconds(replace(SLOW, bandwidth=2.5e6))
+    assert seconds(replace(SLOW, download=2.5e6)) == seconds(replace(SLOW, bandwidth=2.5e6, download=1e9)) == slower
+
+
+def test_powersgd_is_never_recommended() -> None:
+    job = replace(SLOW, bandwidth=1e5)
+    found = [way for way in ways(job, AUTO) if way.every == 1]
+    assert min(found, key=lambda way: way.seconds(job)).name == "PowerSGD hook, rank 4"
+    assert recommended(found, job).name == "servers, auto"
+
+
+def test_the_command_takes_loss_and_unequal_rates() -> None:
+    options = ["plan", "--rtt", "40", "--loss", "0.5%", "--upload", "20mbit", "--workers", "2", "--params", "10M"]
+    output = " ".join(CliRunner().invoke(cli, options, catch_exceptions=False).output.split())
+    assert "links of 20 Mbit/s up, 100 Mbit/s down and 40 ms with 0.5% packet loss" in output
+    assert "One TCP connection carries only 5 Mbit/s" in output
+    assert "One TCP connection" not in CliRunner().invoke(cli, ["plan"], catch_exceptions=False).output
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "error"),
+    [
+        ("--loss", "0.01", "could mean 0.01% or 1%"),
+        ("--loss", "100%", "less than 100%"),
+        ("--loss", "-1%", "at least 0%"),
+        ("--loss", "some", "a percentage such as 0.1%"),
+        ("--upload", "0mbit", "--upload"),
+        ("--download", "", "--download"),
+    ],
+)
+def test_a_wrong_link_is_refused(option: str, text: str, error: str) -> None:
+    done = CliRunner().invoke(cli, ["plan", option, text])
+    assert done.exit_code and error in " ".join(done.output.split())
 
 
 @pytest.mark.parametrize(
@@ -86,6 +151,7 @@ def test_nothing_is_offered_that_would_be_refused() -> None:
     [
         *(("params", text, 7e9) for text in ("7e9", "7B", "7bn", "7000", "7000000000", "7,000,000,000")),
         *(("latency", text, 50) for text in ("50", "50 ms", "0.05s")),
+        *(("loss", text, 0.02) for text in ("2%", "2 %", "2")),
         *(("step_time", text, 0.5) for text in (".5", "500ms")),
     ],
 )
