@@ -72,13 +72,19 @@ def tune(descriptor: int) -> None:
             return
         if round_trip < NEAR:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER)
-            if connection.getsockopt(*congestion, len(b"bbr")) == b"bbr":
+            if uses_bbr(connection):
                 try:
                     connection.setsockopt(*congestion, b"cubic")
                 except OSError:  # CUBIC may be restricted to root; Reno is always allowed
                     connection.setsockopt(*congestion, b"reno")
         elif round_trip >= FAR:
             connection.setsockopt(*congestion, b"bbr")
+
+
+def uses_bbr(connection: socket.socket) -> bool:
+    with contextlib.suppress(OSError, AttributeError):  # closed, or not Linux
+        return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, len(b"bbr")) == b"bbr"
+    return False
 
 
 def likely_cause(error: OSError) -> str:

@@ -9,7 +9,7 @@ import time
 from collections import deque
 
 from kvstore.errors import ProtocolError
-from kvstore.network.tcp import tune
+from kvstore.network.tcp import tune, uses_bbr
 from kvstore.network.tunnel.protocol import MAX_SEGMENT, FrameReader
 from kvstore.network.tunnel.stream import Stream
 
@@ -34,9 +34,9 @@ class Connection:
         self._options: dict[int, int] = {}
 
     def limit_unsent(self, size: int) -> None:
-        """Let the kernel hold about this many unsent bytes, so that a slow connection leaves segments to the others."""
+        """Have room only when little of a segment of this size is unsent: a slow connection must not hoard them."""
         if _NOTSENT_LOWAT is not None:
-            self._set(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 1 << size.bit_length())
+            self._set(socket.IPPROTO_TCP, _NOTSENT_LOWAT, 1 << (size.bit_length() - 2))
 
     def await_frame(self) -> None:
         self._set(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(self.reader.missing, _MOST_BATCHED))
@@ -80,6 +80,7 @@ class Pump:
             return
         _configure(tcp)
         tune(tcp.fileno())
+        self.stream.uses_bbr = uses_bbr(tcp)
         connection = Connection(tcp)
         self.stream.hear(connection, time.monotonic())
         self._loop.add_reader(tcp.fileno(), self._read, connection)

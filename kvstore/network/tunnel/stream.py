@@ -16,12 +16,14 @@ from kvstore.network.tunnel.protocol import MAX_SEGMENT, Ack, Frame, Segment
 from kvstore.network.tunnel.segments import Receiver, Sender
 
 MAX_CONNECTIONS = 64
+_BBR_CONNECTIONS = 8
+"""BBR keeps its window after a loss. More connections would only overflow the bottleneck's buffer together."""
 _CONNECTION_WINDOW = 8 << 10
 """The bytes per round trip that a connection is counted on to carry: what CUBIC sustains at 4 % packet loss."""
 _MIN_SEGMENT = 8 << 10
 _LEAST_DELAY = 0.025
 """Seconds of data that may be in flight on any link, since acknowledgements are batched and processes are busy."""
-_MIN_IN_FLIGHT = 256 << 10
+_MIN_IN_FLIGHT = 128 << 10
 _HEARTBEAT = 1.0
 
 C = TypeVar("C", bound=Hashable)
@@ -35,6 +37,7 @@ class Stream(Generic[C]):
         self.heartbeat = min(_HEARTBEAT, timeout / 8)
         self.connections: dict[C, float] = {}
         """When each connection last received bytes, oldest connection first."""
+        self.uses_bbr = False
         self._timeout = timeout
         self._heard_at = self._ticked_at = self._beat_at = now
         self._peer_needs = 1
@@ -42,8 +45,8 @@ class Stream(Generic[C]):
     @property
     def needs(self) -> int:
         """The number of connections that this end needs to fill the link."""
-        link = self.sender.link
-        return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, MAX_CONNECTIONS) if link.is_far else 1
+        link, most = self.sender.link, _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
+        return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, most) if link.is_far else 1
 
     @property
     def is_finished(self) -> bool:
@@ -75,13 +78,13 @@ class Stream(Generic[C]):
     def segment_size(self) -> int:
         """The size of the next segment; 0 while none may be sent.
 
-        It is half of a connection's share of the link: the last segments of a transfer must not wait on a slow one.
+        It is a quarter of a connection's share of the link, so that a transfer's end does not wait on a slow one.
         The bytes in flight are limited so that they fill neither a router's nor a proxy's buffer.
         """
         product = self.sender.link.bandwidth_delay(_LEAST_DELAY)
-        if not self.sender.has_room or self.sender.bytes_in_flight >= 4 * product + _MIN_IN_FLIGHT:
+        if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
             return 0
-        return min(max(product // (2 * self.needs), _MIN_SEGMENT), MAX_SEGMENT)
+        return min(max(product // (4 * self.needs), _MIN_SEGMENT), MAX_SEGMENT)
 
     def hear(self, connection: C, now: float) -> None:
         """Note that a connection is new or has received bytes."""
