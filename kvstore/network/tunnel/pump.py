@@ -69,9 +69,9 @@ class Pump:
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the peer has all that the local process has written."""
-        sender = self.stream.sender
-        return self.closed.is_set() or (sender.is_flushed and (sender.ended or self._local_is_empty))
+        """Whether the peer has all that the local process has written, or is gone."""
+        sender, is_gone = self.stream.sender, self.stream.receiver.ended and not self.stream.connections
+        return self.closed.is_set() or is_gone or (sender.is_flushed and (sender.ended or self._local_is_empty))
 
     def add(self, tcp: socket.socket) -> None:
         """Take over a connection after its handshake."""
@@ -121,15 +121,14 @@ class Pump:
         """Give a segment to each data connection that has room, as long as there are any."""
         now, sender = time.monotonic(), self.stream.sender
         while self._idle:
-            connection = self._idle[0]
-            segment = sender.resend(connection, now)
-            if segment is None:
-                size = self.stream.segment_size()
-                if not size or (data := self._read_local(size)) is None:
-                    return
+            if resent := sender.resend(self._idle, now):
+                connection, segment = resent
+            elif (size := self.stream.segment_size()) and (data := self._read_local(size)) is not None:
+                connection = self._idle[0]
                 segment = sender.send(data, connection, now)
                 connection.limit_unsent(size)
-            self._idle.popleft()
+            else:
+                return
             self._watch_for_room(connection)
             self._write(connection, segment.encode())
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
+from typing import TypeVar
 
 from kvstore.errors import ProtocolError
 from kvstore.network.bandwidth import Departure, LinkEstimate
@@ -16,6 +17,9 @@ _OVERHEAD = 256
 """Bytes of the window that each segment takes beyond its data, which bounds the number of tiny ones."""
 _LEAST_OVERDUE = 0.2
 """Seconds before which no segment is sent again, so that a busy peer causes no duplicates."""
+
+C = TypeVar("C", bound=Hashable)
+"""A connection."""
 
 
 @dataclass(slots=True)
@@ -64,15 +68,16 @@ class Sender:
         self.ended = not data
         return segment
 
-    def resend(self, connection: Hashable, now: float) -> Segment | None:
-        """Return a segment that another connection has failed to deliver, if there is one."""
+    def resend(self, idle: Iterable[C], now: float) -> tuple[C, Segment] | None:
+        """Return a segment that one connection has failed to deliver, and another of the `idle` ones to send it on."""
         while self._lost and self._lost[0][0] not in self._flights:
             self._lost.popleft()
-        if not self._lost or self._lost[0][1] == connection:
+        connection = next((other for other in idle if other != self._lost[0][1]), None) if self._lost else None
+        if connection is None:
             return None
         flight = self._flights[self._lost.popleft()[0]]
         flight.connection, flight.sent_at, flight.attempts = connection, now, flight.attempts + 1
-        return flight.segment
+        return connection, flight.segment
 
     def acknowledge(self, ack: Ack, now: float) -> None:
         """Raises ProtocolError for the acknowledgement of a segment that was never sent."""

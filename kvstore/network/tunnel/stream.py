@@ -9,11 +9,10 @@ A slow or near link gets one.
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable
-from typing import Generic, TypeVar
+from typing import Generic
 
 from kvstore.network.tunnel.protocol import MAX_SEGMENT, Ack, Frame, Segment
-from kvstore.network.tunnel.segments import Receiver, Sender
+from kvstore.network.tunnel.segments import C, Receiver, Sender
 
 MAX_CONNECTIONS = 64
 _BBR_CONNECTIONS = 8
@@ -25,8 +24,6 @@ _LEAST_DELAY = 0.025
 """Seconds of data that may be in flight on any link, since acknowledgements are batched and processes are busy."""
 _MIN_IN_FLIGHT = 128 << 10
 _HEARTBEAT = 1.0
-
-C = TypeVar("C", bound=Hashable)
 
 
 class Stream(Generic[C]):

@@ -306,3 +306,36 @@ def test_interface_without_address_says_so(monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(AddressError, match=r"'dummy'.*has no address; available: dummy \(no address\)"):
         interface_address("dummy")
     assert describe({}) == "none"
+
+
+BEHIND_LAUNCHER = "tcp://127.0.0.1:4711|gateway:///4711"
+
+
+def test_a_server_offers_its_own_gateway_or_its_launchers() -> None:
+    public = Config(role=Role.SERVER, root_uri="10.0.0.7", node_host="10.0.0.1")
+    offer = advertise(public, ["tcp://0.0.0.0:4711"], gateway_port=4712)
+    assert offer == "tcp://10.0.0.1:4711|gateway://10.0.0.1:4712/server"
+    assert choose_endpoint(offer, public) == "tcp://10.0.0.1:4711"
+    assert module.own_gateway(offer) == "gateway://10.0.0.1:4712/server"
+    launched = Config(role=Role.SERVER, root_uri="127.0.0.1", remote_workers=1)
+    assert advertise(launched, ["tcp://127.0.0.1:4711"]) == BEHIND_LAUNCHER
+    assert module.own_gateway(BEHIND_LAUNCHER) == ""
+
+
+@pytest.mark.parametrize(
+    ("host", "gateway", "chosen"),
+    [
+        ("127.0.0.1", False, "tcp://127.0.0.1:4711"),
+        ("127.0.0.1", True, "gateway://127.0.0.1:9091/4711"),
+        ("lan-name", False, "gateway://lan-name:9091/4711"),
+        ("fd00::7", True, "gateway://[fd00::7]:9091/4711"),
+    ],
+)
+def test_a_server_behind_a_launcher_is_reached_where_the_scheduler_is(host: str, gateway: bool, chosen: str) -> None:
+    assert choose_endpoint(BEHIND_LAUNCHER, Config(root_uri=host, root_port=9091, gateway=gateway)) == chosen
+
+
+@pytest.mark.parametrize("endpoint", ["gateway://host/name", "gateway://host:99999/name", "gateway://host:1/"])
+def test_a_malformed_gateway_is_refused(endpoint: str) -> None:
+    with pytest.raises(AddressError, match="not of the form"):
+        module.split_gateway(endpoint)

@@ -71,8 +71,10 @@ class Transfer:
                 self.carry(self.gateway, connection, segment, max(self.link_free, self.free_at[connection]))
 
     def next_segment(self, connection):
-        if (segment := self.dialer.sender.resend(connection, self.now)) or not (size := self.dialer.segment_size()):
-            return segment
+        if resent := self.dialer.sender.resend([connection], self.now):
+            return resent[1]
+        if not (size := self.dialer.segment_size()):
+            return None
         self.read += size
         return self.dialer.sender.send(self.data[self.read - size : self.read], connection, self.now)
 
@@ -164,6 +166,17 @@ def test_a_receiver_that_does_not_consume_stops_its_sender_at_the_window():
     assert receiver.consume() == data
     sender.acknowledge(Ack(receiver.consumed, 1), 0.2)
     assert sender.has_room
+
+
+def test_an_overdue_segment_is_resent_once_on_another_connection():
+    sender = Sender()
+    segment = sender.send(b"data", "stalled", 0.0)
+    sender.find_overdue(0.1)
+    assert sender.resend(["stalled", "other"], 0.1) is None
+    sender.find_overdue(5.0)
+    assert sender.resend(["stalled"], 5.0) is None
+    assert sender.resend(["stalled", "other"], 5.0) == ("other", segment)
+    assert sender.resend(["stalled", "other"], 5.0) is None
 
 
 def test_an_acknowledgement_of_what_was_never_sent_is_refused():
