@@ -31,7 +31,9 @@ class Run:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("settings", [{}, {"compression_params": None}, {"outer_momentum": 0}, {"delay": 1}])
+@pytest.mark.parametrize(
+    "settings", [{}, {"compression_params": None}, {"outer_momentum": None}, {"outer_merge": "spectral"}, {"delay": 1}]
+)
 def test_a_layer_frozen_at_the_end_of_a_round_keeps_its_weights(make_job, dtype, settings):
     def train(store):
         run, assigned, set_value = Run(store, dtype, **settings), [], store.set_value
