@@ -4,11 +4,12 @@
 |---|---|
 | `hook`, `fsdp`, `servers` | `codec_hook`, `average_shards` and `comm_hook` |
 | `buckets` | names parameters, and finds their gradients in a flat tensor |
-| `reducer` | runs the all-reduce of one flat tensor after another in a background thread |
+| `reducer` | runs the all-reduce of flat tensors in a background thread |
 | `plan` | cuts gradients into pieces, and assigns each piece to the rank that sums it |
-| `all_reduce` | the order of encoding, collectives and decoding |
+| `all_reduce` | the order of encoding, exchanges and decoding |
 | `host`, `device` | encode and decode pieces in host memory, or on the gradients' device |
-| `channel` | the collectives |
+| `channel` | the interface of exchanges, and the collectives that carry them between near ranks |
+| `streams/` | carries them between distant ranks |
 | `state` | the format of `state_dict` |
 """
 

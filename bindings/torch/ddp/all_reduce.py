@@ -1,4 +1,4 @@
-"""The compressed all-reduce of one flat tensor: the order of encoding, collectives and decoding.
+"""The compressed all-reduce of one flat tensor: the order of encoding, exchanges and decoding.
 
     encode ─ all-to-all ─ each owner decodes and averages its pieces ─ encode again ─ all-gather ─ decode
 
@@ -6,21 +6,23 @@ With M ranks, each sends 2 (M - 1) / M times the encoded size. Pieces without an
 averaged by every rank. Either way all ranks decode the same bytes in the same order, so they get the same bits.
 
 A tensor passes through in segments, so that one is encoded while another is in transit. Each segment is a generator
-that yields after it has issued a collective. They advance in a fixed order, which never depends on timing.
+that yields after it has begun an exchange. With collectives, segments advance in a fixed order, which never depends on
+timing. With streams, all are sent before any reply is awaited, and so are those of later tensors: a training step
+then waits for the network once for each stage, however many tensors it has.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Protocol, TypeAlias
 
-from kvstore.bindings.torch.ddp.channel import Channel
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.plan import EVERY_RANK, Piece
-from kvstore.errors import PayloadError
 from torch import Tensor
 
 Pieces: TypeAlias = Sequence[Piece]
-Steps: TypeAlias = Generator[None, None, None]
 
 _MOST_BYTES_PER_ELEMENT, _MOST_HEADER_BYTES = 8, 4096
 
@@ -47,12 +49,20 @@ class Coder(Protocol):
         """Return a rank whose gradient held NaN or infinity in what was written so far, the same on all ranks."""
 
 
-def all_reduce(segments: Sequence[Pieces], coder: Coder, channel: Channel) -> None:
-    """Replace the segments' elements by their mean over all ranks."""
-    waiting = [
+def all_reduce(segments: Sequence[Pieces], coder: Coder, channel: BaseChannel) -> Steps[None]:
+    """Replace the segments' elements by their mean over all ranks. The first step takes all the tags it needs."""
+    steps = [
         _gather(pieces, coder, channel) if pieces[0].owner == EVERY_RANK else _two_stages(pieces, coder, channel)
-        for pieces in reversed(segments)
+        for pieces in segments
     ]
+    if channel.ordered:
+        _run_in_fixed_order(steps)
+    else:
+        yield from _run_overlapped(steps)
+
+
+def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
+    waiting = [*reversed(segments)]
     running = [waiting.pop()] if waiting else []
     for steps in running * 2:  # the link is idle, so the first segment does not wait until the second is encoded
         next(steps, None)
@@ -61,35 +71,32 @@ def all_reduce(segments: Sequence[Pieces], coder: Coder, channel: Channel) -> No
         running = [steps for steps in (*started, *running) if next(steps, False) is None]
 
 
-def _two_stages(pieces: Pieces, coder: Coder, channel: Channel) -> Steps:
+def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
+    running = deque((steps, next(steps)) for steps in segments)
+    while running:
+        steps, arrival = running.popleft()
+        yield arrival
+        with suppress(StopIteration):
+            running.append((steps, next(steps)))
+
+
+def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[None]:
     rank, ranks = channel.rank, channel.world_size
+    first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
     groups = [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
-    messages = yield from _exchange(channel, messages, sizes and [sizes[rank]] * ranks, pieces)
+    messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
     mean = coder.encode_mean(groups[rank], messages)
     del messages
-    coder.write(groups, (yield from _exchange(channel, [mean] * ranks, sizes, pieces)))
+    coder.write(groups, (yield from channel.exchange(second, [mean] * ranks, sizes, most)))
 
 
-def _gather(pieces: Pieces, coder: Coder, channel: Channel) -> Steps:
+def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[None]:
     messages = coder.encode([pieces]) * channel.world_size
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
-    coder.write_mean(pieces, (yield from _exchange(channel, messages, sizes, pieces)))
+    coder.write_mean(pieces, (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces))))
 
 
-def _exchange(
-    channel: Channel, messages: list[Tensor], sizes: list[int] | None, pieces: Pieces
-) -> Generator[None, None, list[Tensor]]:
-    """Send a message to each rank and return theirs. Their sizes are exchanged first, unless they are given."""
-    if sizes is None:
-        wait_for_sizes = channel.start_numbers([[message.numel()] for message in messages])
-        yield
-        sizes = [size for (size,) in wait_for_sizes()]
-        most = _MOST_HEADER_BYTES + sum(_MOST_BYTES_PER_ELEMENT * piece.n + _MOST_HEADER_BYTES for piece in pieces)
-        for rank, size in enumerate(sizes):
-            if not 0 <= size <= most:
-                raise PayloadError(f"rank {rank} announces {size} bytes, but the maximum is {most}", rank=rank)
-    wait = channel.start(messages, sizes)
-    yield
-    return wait()
+def _most_bytes(pieces: Pieces) -> int:
+    return _MOST_HEADER_BYTES + sum(_MOST_BYTES_PER_ELEMENT * piece.n + _MOST_HEADER_BYTES for piece in pieces)

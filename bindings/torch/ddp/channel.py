@@ -1,6 +1,6 @@
-"""The collectives of the all-reduce: all-to-all exchanges of bytes.
+"""What the all-reduce needs of the network, all-to-all exchanges of bytes, and the collectives that provide them.
 
-Under DDP they are issued from a background thread while backward runs. On the user's process group they would
+Under DDP, collectives are issued from a background thread while backward runs. On the user's process group they would
 interleave differently on each rank with those of DDP, SyncBatchNorm or the program. So the same ranks form a second
 communicator: NCCL where the group has it for the gradients' device, otherwise gloo. It is built from the group's
 store, because `new_group` would need the processes outside the group too.
@@ -8,41 +8,142 @@ store, because `new_group` would need the processes outside the group too.
 
 from __future__ import annotations
 
+import itertools
 import math
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any
+from datetime import timedelta
+from typing import Any, ClassVar, TypeAlias, TypeVar
 
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import refused
-from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.errors import OperationTimeoutError, PayloadError, PeerLostError
 from torch import Tensor
 
+T = TypeVar("T")
+Steps: TypeAlias = Generator[Future[Any] | None, None, T]
+"""Work that yields before each wait for other ranks: a future that is done when the wait is over, if there is one."""
+
 _PROBES = 3
+_LEAST_SEGMENT = 2**19
+_SEGMENT_PER_SECOND = 2e8
+"""With collectives, each segment costs about two round trips. So it has at least the elements that one core encodes
+and decodes in that time."""
 
 
-class Channel:
-    """Exchanges messages, 1-d tensors of bytes, among all ranks of a c10d backend or a process group.
+def finish(steps: Steps[T]) -> T:
+    """Run the steps to their end, blocking in each wait."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+
+
+class BaseChannel(ABC):
+    """Exchanges messages, 1-d tensors of bytes, among all ranks."""
+
+    ordered: ClassVar[bool]
+    """Whether all ranks have to take the steps of their exchanges in the same order."""
+
+    def __init__(self, rank: int, world_size: int) -> None:
+        self.rank = rank
+        self.world_size = world_size
+        self.bytes_sent = 0
+        self._tags = itertools.count()
+
+    def tag(self) -> int:
+        """Return the name of a later exchange. All ranks ask for tags in the same order."""
+        return next(self._tags)
+
+    @abstractmethod
+    def exchange(
+        self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
+    ) -> Steps[list[Tensor]]:
+        """Send `messages[r]` to each rank r. Return all ranks' messages for this one, on the device of those sent.
+
+        Args:
+            sizes: of the messages to receive, if all ranks know theirs.
+            most: the largest size that is valid.
+
+        Raises:
+            PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
+            PayloadError: a message is too large.
+        """
+
+    def exchange_numbers(self, numbers: Sequence[Sequence[int]]) -> Steps[list[list[int]]]:
+        """As `exchange` with the next tag, for integers of 32 bits: equally many to and from each rank."""
+        rows = torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
+        received = yield from self.exchange(self.tag(), rows.unbind(), [rows.shape[1]] * len(rows), rows.shape[1])
+        found: list[list[int]] = torch.stack(received).view(torch.int32).tolist()
+        return found
+
+    def all_gather(self, numbers: Sequence[int]) -> list[list[int]]:
+        """Return the numbers of each rank. Blocks, and raises as `exchange`."""
+        return finish(self.exchange_numbers([numbers] * self.world_size))
+
+    @abstractmethod
+    def segment_elements(self) -> float:
+        """Return the size of the segments by which encoding overlaps with the transfer. It does not affect results."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release the connections, so that ranks that still wait for this one fail too. A group stays open."""
+
+
+class Channel(BaseChannel):
+    """Exchanges messages by the collectives of a c10d backend or a process group.
 
     Messages are sent from `device`; None is the host.
     """
 
+    ordered = True
+
     def __init__(self, backend: Any, device: torch.device | None = None) -> None:
+        super().__init__(backend.rank(), backend.size())
         self.backend = backend
         self.device = device or torch.device("cpu")
-        self.rank: int = backend.rank()
-        self.world_size: int = backend.size()
-        self.bytes_sent = 0
+        self._round_trip: float | None = None
 
-    def start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
-        """Begin to send `messages[r]` to each rank r, and to receive `sizes[r]` bytes from it.
+    def exchange(
+        self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
+    ) -> Steps[list[Tensor]]:
+        if sizes is None:
+            sizes = [size for (size,) in (yield from self.exchange_numbers([[len(own)] for own in messages]))]
+            for rank, size in enumerate(sizes):
+                if not 0 <= size <= most:
+                    raise too_large(rank, size, most)
+        wait = self._start(messages, sizes)
+        yield None
+        return wait()
 
-        Returns a function that waits for the messages of all ranks, this rank's own included, and returns them on
-        the device of those that were sent. Both raise as `reporting`.
-        """
+    def round_trip(self) -> float:
+        """Return the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
+        if self._round_trip is None:
+            best = math.inf
+            for _ in range(_PROBES):
+                start = time.perf_counter()
+                self.all_gather([0])
+                best = min(best, time.perf_counter() - start)
+            self._round_trip = max(own for (own,) in self.all_gather([int(min(best, 60) * 1e6)])) / 1e6
+        return self._round_trip
+
+    def segment_elements(self) -> float:
+        return max(_SEGMENT_PER_SECOND * self.round_trip(), _LEAST_SEGMENT)
+
+    def close(self) -> None:
+        backend, self.backend = self.backend, None
+        if self.device.type != "cpu" and not isinstance(backend, dist.ProcessGroup | None):
+            backend.abort()
+
+    def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
+        """Issue the collective, and return a function that waits for its result."""
         own = messages[self.rank]
         if self.world_size == 1:
             return lambda: [own]
@@ -62,27 +163,23 @@ class Channel:
 
         return wait
 
-    def start_numbers(self, numbers: Sequence[Sequence[int]]) -> Callable[[], list[list[int]]]:
-        """As `start`, for integers of 32 bits: equally many to and from each rank."""
-        rows = torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
-        wait = self.start(rows.unbind(), [rows.shape[1]] * self.world_size)
-        return lambda: torch.stack(wait()).view(torch.int32).tolist()
 
-    def round_trip(self) -> float:
-        """Return the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
-        best = math.inf
-        for _ in range(_PROBES):
-            start = time.perf_counter()
-            self.start_numbers([[0]] * self.world_size)()
-            best = min(best, time.perf_counter() - start)
-        microseconds = self.start_numbers([[int(min(best, 60) * 1e6)]] * self.world_size)()
-        return max(own for (own,) in microseconds) / 1e6
+def timed_out(rank: int, detail: str) -> OperationTimeoutError:
+    return OperationTimeoutError(
+        f"rank {rank} timed out in the all-reduce of gradients: another rank hangs, or makes fewer backward passes. "
+        f"If it is merely slow, raise the process group's timeout. {detail}"
+    )
 
-    def close(self) -> None:
-        """Release the connections, so that ranks that still wait for this one fail too. A group stays open."""
-        backend, self.backend = self.backend, None
-        if self.device.type != "cpu" and not isinstance(backend, dist.ProcessGroup | None):
-            backend.abort()
+
+def lost_connection(rank: int, detail: str) -> PeerLostError:
+    return PeerLostError(
+        f"rank {rank} lost the connection to another rank in the all-reduce of gradients: see that rank's output for "
+        f"the cause, and restart the job. {detail}"
+    )
+
+
+def too_large(rank: int, size: int, most: int) -> PayloadError:
+    return PayloadError(f"rank {rank} announces {size} bytes, but the maximum is {most}", rank=rank)
 
 
 @contextmanager
@@ -91,15 +188,8 @@ def reporting(rank: int) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        if "timed out" in str(error).lower() or "timeout" in str(error).lower():
-            raise OperationTimeoutError(
-                f"rank {rank} timed out in the all-reduce of gradients: another rank hangs, or makes fewer backward "
-                f"passes. If it is merely slow, raise the process group's timeout. PyTorch reported: {error}"
-            ) from error
-        raise PeerLostError(
-            f"rank {rank} lost the connection to another rank in the all-reduce of gradients: see that rank's output "
-            f"for the cause, and restart the job. PyTorch reported: {error}"
-        ) from error
+        late = "timed out" in str(error).lower() or "timeout" in str(error).lower()
+        raise (timed_out if late else lost_connection)(rank, f"PyTorch reported: {error}") from error
 
 
 def uses_nccl(group: Any, device: torch.device) -> bool:
@@ -117,6 +207,14 @@ def sending_device(group: Any, device: torch.device) -> torch.device:
     return torch.device("cpu")
 
 
+def timeout_of(group: Any, device: torch.device) -> timedelta:
+    """Return how long the group's collectives wait for gradients on `device`."""
+    backend = group._get_backend(sending_device(group, device))
+    options = getattr(backend, "options", None)  # some backends of third parties have none
+    timeout: timedelta = getattr(options, "_timeout", dist.default_pg_timeout)
+    return timeout
+
+
 def begin_connecting(group: Any, device: torch.device) -> Callable[[], Channel]:
     """Return a function that connects the ranks of `group` by a new channel; call it in any thread.
 
@@ -125,8 +223,7 @@ def begin_connecting(group: Any, device: torch.device) -> Callable[[], Channel]:
     """
     device = sending_device(group, device)
     rank, world_size, nccl = group.rank(), group.size(), uses_nccl(group, device)
-    options = getattr(group._get_backend(device), "options", None)  # some backends of third parties have none
-    timeout = getattr(options, "_timeout", dist.default_pg_timeout)
+    timeout = timeout_of(group, device)
     name = torch.tensor([secrets.randbits(63)], device=device)
     named = dist.broadcast(name, dist.get_global_rank(group, 0), group=group, async_op=True)
     parent = dist.distributed_c10d._get_process_group_store(group)

@@ -1,23 +1,24 @@
-"""Runs the compressed all-reduce of one flat tensor after another in a background thread, and owns its state."""
+"""Runs the compressed all-reduce of flat tensors in a background thread, and owns its state."""
 
 from __future__ import annotations
 
 import math
+import traceback
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
-from kvstore.bindings.torch.ddp.channel import Channel, begin_connecting
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps, begin_connecting, timeout_of
 from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
 from kvstore.bindings.torch.ddp.host import HostCoder
 from kvstore.bindings.torch.ddp.plan import Gradient, Piece, Plan, segments
 from kvstore.bindings.torch.ddp.state import Memory, Saved
+from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.bindings.torch.store import Compression, propagating
@@ -31,10 +32,14 @@ from torch import Tensor
 
 T = TypeVar("T")
 
-_LEAST_SEGMENT = 2**19
-_SEGMENT_PER_SECOND = 2e8
-"""Segments let encoding overlap with the transfer, but each costs about two round trips. So a segment has at least the
-elements that one core encodes and decodes in that time. How a tensor is segmented does not affect the result."""
+
+class _Job(NamedTuple):
+    """The all-reduce of one tensor on `device`, which may begin after the event `ready`."""
+
+    steps: Steps[Any]
+    device: torch.device
+    ready: Any
+    future: Future[Any]
 
 
 def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
@@ -50,6 +55,7 @@ def parse_policy(compression_params: Compression | None) -> CompressionPolicy:
 class Reducer:
     """Averages flat tensors over all ranks. Every rank submits the same gradients in the same order.
 
+    Tensors begin in that order. Where the channel allows it, one that waits for other ranks lets later ones run.
     After an error other than NonFiniteError the ranks are out of step, so every later tensor fails with it too.
     """
 
@@ -63,8 +69,8 @@ class Reducer:
         self._plan = Plan(self._params, world_size)
         self._memory = Memory()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
-        self._connect: Callable[[], Channel] | None = None
-        self._channel: Channel | None = None
+        self._connect: Callable[[], BaseChannel] | None = None
+        self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
         self._segment = math.inf
@@ -75,15 +81,16 @@ class Reducer:
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes that this rank has handed to collectives for other ranks, headers included."""
+        """The bytes that this rank has sent to other ranks, headers included."""
         return 0 if self._channel is None else self._channel.bytes_sent
 
     def connect(self, group: Any, device: torch.device) -> None:
         """Begin to connect the ranks of a process group, unless that has happened. Does not wait for them."""
         if self._connect is None:
-            self.connect_by(begin_connecting(group, device))
+            connect, timeout = begin_connecting(group, device), timeout_of(group, device)
+            self.connect_by(lambda: fastest(connect(), timeout))
 
-    def connect_by(self, connect: Callable[[], Channel]) -> None:
+    def connect_by(self, connect: Callable[[], BaseChannel]) -> None:
         """Set the function by which the background thread gets its channel."""
         self._connect = connect
 
@@ -96,12 +103,11 @@ class Reducer:
             NonFiniteError: NaN or infinity on some rank, with 'on_nonfinite': 'refuse'.
             CheckpointError: the loaded state is another model's.
         """
-        return self._thread.submit(self._run, flat, gradients, _queued_work(flat.device))
+        return self._start(self._average(flat, gradients), flat.device)
 
     def submit_rows(self, name: str, gradient: Tensor) -> Future[Tensor]:
         """As `submit`, for a sparse gradient. It is sent uncompressed, and the future has the mean as a new tensor."""
-        ready = _queued_work(gradient.device)
-        return self._thread.submit(self._guarded, lambda: mean_of_rows(name, gradient, self._open()), gradient, ready)
+        return self._start(self._average_rows(name, gradient), gradient.device)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, which `torch.load` can read with its defaults. Call it between steps."""
@@ -114,29 +120,46 @@ class Reducer:
         entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, world_size)
         self._plan, self._agreed = Plan(self._params, world_size, entries), False
 
-    def _guarded(self, work: Callable[[], T], tensor: Tensor, ready: Any) -> T:
-        if self._failure is not None:
-            raise self._failure.fresh()
+    def _start(self, steps: Steps[T], device: torch.device) -> Future[T]:
+        job = _Job(steps, device, _queued_work(device), Future())
+        self._thread.submit(self._advance, job)
+        return job.future
+
+    def _advance(self, job: _Job) -> None:
+        """Run a job until it ends, or until it waits for messages: their arrival schedules it again."""
         try:
-            with self._on_stream(tensor.device, ready):
-                return work()
+            if self._failure is not None:
+                raise self._failure.fresh()
+            with self._on_stream(job.device, job.ready):
+                arrival, result = _run_until_waiting(job.steps)
         except Exception as error:
-            unknown = KVStoreError(f"an earlier all-reduce failed: {error!r}")
-            self._failure = error.fresh() if isinstance(error, KVStoreError) else unknown
-            if self._channel is not None:
-                self._channel.close()
-            raise
+            job.steps.close()
+            if self._failure is None and not isinstance(error, NonFiniteError):
+                self._fail(error)
+            job.future.set_exception(error)
+            return
+        if arrival is None:
+            job.future.set_result(result)
+        else:
+            arrival.add_done_callback(lambda _: self._resume(job))
 
-    def _run(self, flat: Tensor, gradients: Sequence[Gradient], ready: Any) -> None:
-        nonfinite = self._guarded(partial(self._average, flat, gradients), flat, ready)
-        if nonfinite is not None:
-            raise NonFiniteError(
-                f"the gradient of rank {nonfinite} holds NaN or infinity, among the parameters {gradients[0].name!r} "
-                f"to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it", rank=nonfinite,
-            )  # fmt: skip
+    def _resume(self, job: _Job) -> None:
+        try:
+            self._thread.submit(self._advance, job)
+        except RuntimeError as error:  # the interpreter is exiting
+            job.future.set_exception(error)
 
-    def _average(self, flat: Tensor, gradients: Sequence[Gradient]) -> int | None:
-        """Return a rank whose NaN or infinity is to be refused."""
+    def _fail(self, error: Exception) -> None:
+        unknown = KVStoreError(f"an earlier all-reduce failed: {error!r}")
+        self._failure = error.fresh() if isinstance(error, KVStoreError) else unknown
+        traceback.clear_frames(error.__traceback__)  # gloo closes its connections only when nothing refers to them
+        if self._channel is not None:
+            self._channel.close()
+
+    def _average_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        return (yield from mean_of_rows(name, gradient, self._open()))
+
+    def _average(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
         channel = self._open()
         pieces = self._plan.next_round(gradients)
         if not self._agreed:
@@ -149,17 +172,21 @@ class Reducer:
             values, least = flat.cpu(), self._segment
             self._warm_up()
             coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
-        all_reduce(segments(pieces, channel.world_size, least), coder, channel)
+        yield from all_reduce(segments(pieces, channel.world_size, least), coder, channel)
         if values is not flat:
             flat.copy_(values)
-        return coder.nonfinite_rank() if self._params.on_nonfinite == "refuse" else None
+        if self._params.on_nonfinite == "refuse" and (nonfinite := coder.nonfinite_rank()) is not None:
+            raise NonFiniteError(
+                f"the gradient of rank {nonfinite} holds NaN or infinity, among the parameters {gradients[0].name!r} "
+                f"to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it", rank=nonfinite,
+            )  # fmt: skip
 
-    def _open(self) -> Channel:
+    def _open(self) -> BaseChannel:
         if self._channel is None:
             assert self._connect is not None
             self._channel = self._connect()
             weakref.finalize(self, self._channel.close)
-            self._segment = max(_SEGMENT_PER_SECOND * self._channel.round_trip(), _LEAST_SEGMENT)
+            self._segment = self._channel.segment_elements()
         return self._channel
 
     def _warm_up(self) -> None:
@@ -167,11 +194,11 @@ class Reducer:
             warm_up(self._policy, announce=self._rank == 0)
             self._warm = True
 
-    def _agree(self, channel: Channel, pieces: Sequence[Piece], on_device: bool) -> None:
+    def _agree(self, channel: BaseChannel, pieces: Sequence[Piece], on_device: bool) -> None:
         """Compare settings and plans with all ranks: a difference would garble gradients, or abort the process."""
         plan = [(piece.key, piece.n, piece.owner, piece.params.type, piece.round) for piece in pieces]
         own = [zlib.crc32(text.encode()) >> 1 for text in (policy_to_json(self._policy), repr(plan))]
-        found = channel.start_numbers([[*own, on_device]] * channel.world_size)()
+        found = channel.all_gather([*own, on_device])
         for rank, (settings, planned, _) in enumerate(found):
             if [settings, planned] != own:
                 what = "compression_params" if settings != own[0] else "parameters, `exempt` patterns or loaded states"
@@ -195,6 +222,16 @@ class Reducer:
         with module.stream(stream):
             yield
         stream.synchronize()
+
+
+def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
+    """Return the future that the steps have to wait for, or else their result."""
+    try:
+        while (arrival := next(steps)) is None or arrival.done():
+            pass
+    except StopIteration as end:
+        return None, end.value
+    return arrival, None
 
 
 def _queued_work(device: torch.device) -> Any:

@@ -11,7 +11,7 @@ from dataclasses import replace
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.ddp.channel import Channel
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.errors import MismatchError, PayloadError
 from kvstore.values.arrays import like
@@ -20,13 +20,14 @@ from kvstore.values.rows import Rows, checked_ids, describe_value, rows_of, summ
 from torch import Tensor
 
 
-def mean_of_rows(name: str, gradient: Tensor, channel: Channel) -> Tensor:
+def mean_of_rows(name: str, gradient: Tensor, channel: BaseChannel) -> Steps[Tensor]:
     """Return the mean of all ranks' COO gradients, coalesced. Every rank calls it with the same parameter."""
     template = describe_value(gradient, name)
     count, width, ranks = template.shape[0], width_of(template.shape), channel.world_size
     own = rows_of(template, [gradient], name, "gradient")
     form = zlib.crc32(repr((name, template.shape, template.dtype.name)).encode()) >> 1
-    headers = channel.start_numbers([[own.ids.size, form]] * ranks)()
+    tag = channel.tag()
+    headers = yield from channel.exchange_numbers([[own.ids.size, form]] * ranks)
     for rank, (size, other) in enumerate(headers):
         if other != form:
             text = f"rank {rank} and rank {channel.rank} have different sparse parameters in place of {name!r}"
@@ -35,8 +36,9 @@ def mean_of_rows(name: str, gradient: Tensor, channel: Channel) -> Tensor:
             raise PayloadError(f"rank {rank} announces {size} rows of {name!r}, which has {count}", rank=rank)
     message = np.concatenate([own.ids.astype("<u4").view(np.uint8), as_bytes_view(own.values.reshape(-1))])
     sizes = [size * (4 + width * template.dtype.itemsize) for size, _ in headers]
+    messages = yield from channel.exchange(tag, [torch.from_numpy(message)] * ranks, sizes, max(sizes))
     parts = []
-    for (size, _), received in zip(headers, channel.start([torch.from_numpy(message)] * ranks, sizes)(), strict=True):
+    for (size, _), received in zip(headers, messages, strict=True):
         data = received.numpy()
         ids = checked_ids(data[: 4 * size].view("<u4"), count, name, "gradient")
         parts.append(Rows(ids, data[4 * size :].view(template.dtype).reshape(size, width)))

@@ -1,0 +1,230 @@
+"""`StreamChannel`: exchanges messages over a socket to each other rank, which a background thread serves."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import queue
+import selectors
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps, lost_connection
+from kvstore.bindings.torch.ddp.streams.mailbox import HEADER, Mailbox
+from torch import Tensor
+
+_SEGMENT_ELEMENTS = 2**20
+"""A segment costs no round trip here. This size keeps several cores busy, and is encoded in a few milliseconds."""
+_READ_BYTES = 2**20
+_DRAIN_SECONDS = 2.0
+_LONGEST_WAIT = 3600.0  # selectors refuse very long timeouts
+
+
+class _Request(NamedTuple):
+    tag: int
+    messages: dict[int, memoryview]
+    most: int
+    arrival: Future[dict[int, bytearray]]
+
+
+class StreamChannel(BaseChannel):
+    """Messages carry their tag and length, so sending never waits for a peer, and exchanges may overlap in any order.
+
+    They pass through host memory.
+
+    Args:
+        timeout: seconds in which no byte has moved, after which an exchange fails.
+        linger: seconds that the last bytes get to reach the other ranks after `close`. The process waits for that
+            when it exits.
+        release: called in the background thread, after `streams` have been closed.
+    """
+
+    ordered = False
+
+    def __init__(
+        self,
+        rank: int,
+        streams: Mapping[int, socket.socket],
+        timeout: float,
+        linger: float,
+        release: Callable[[], None],
+    ) -> None:
+        super().__init__(rank, len(streams) + 1)
+        self._pump = _Pump(rank, streams, timeout, linger, release)
+        weakref.finalize(self, self._pump.stop)
+
+    def segment_elements(self) -> float:
+        return _SEGMENT_ELEMENTS
+
+    def exchange(
+        self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
+    ) -> Steps[list[Tensor]]:
+        own, arrival = messages[self.rank], self._send(tag, messages, most)
+        del messages
+        yield arrival
+        received = {peer: torch.from_numpy(np.frombuffer(data, np.uint8)) for peer, data in arrival.result().items()}
+        return [own if rank == self.rank else received[rank].to(own.device) for rank in range(self.world_size)]
+
+    def close(self) -> None:
+        self._pump.stop()
+
+    def _send(self, tag: int, messages: Sequence[Tensor], most: int) -> Future[dict[int, bytearray]]:
+        others = {peer: message for peer, message in enumerate(messages) if peer != self.rank}
+        on_host = {message: message.cpu().numpy().data for message in set(others.values())}  # tensors hash by identity
+        request = _Request(tag, {peer: on_host[message] for peer, message in others.items()}, most, Future())
+        self.bytes_sent += sum(HEADER.size + len(message) for message in others.values())
+        self._pump.put(request)
+        return request.arrival
+
+
+class _Pump:
+    """The thread that moves bytes between the sockets and a `Mailbox`."""
+
+    def __init__(
+        self,
+        rank: int,
+        streams: Mapping[int, socket.socket],
+        timeout: float,
+        linger: float,
+        release: Callable[[], None],
+    ) -> None:
+        self._rank = rank
+        self._streams = dict(streams)
+        self._linger = linger
+        self._release = release
+        self._mailbox = Mailbox(rank, streams, timeout)
+        self._requests: queue.SimpleQueue[_Request] = queue.SimpleQueue()
+        self._arrivals: dict[int, Future[dict[int, bytearray]]] = {}
+        self._stop_by = math.inf
+        self._stopped = False
+        self._buffer = memoryview(bytearray(_READ_BYTES))
+        self._waker, self._woken = socket.socketpair()
+        self._selector = selectors.DefaultSelector()
+        self._waker.setblocking(False)
+        self._selector.register(self._woken, selectors.EVENT_READ)
+        for peer, stream in streams.items():
+            stream.setblocking(False)
+            self._selector.register(stream, selectors.EVENT_READ, peer)
+        self._thread = threading.Thread(target=self._run, name="gradkv-streams", daemon=True)
+        atexit.register(self._join)
+        self._thread.start()
+
+    def put(self, request: _Request) -> None:
+        self._requests.put(request)
+        self._wake()
+        if self._stopped:
+            self._refuse_requests()
+
+    def stop(self) -> None:
+        """Write the queued bytes, which may tell other ranks of a mismatch, and close the streams. Returns at once."""
+        self._stop_by = min(self._stop_by, time.monotonic() + _DRAIN_SECONDS)
+        self._wake()
+
+    def _join(self) -> None:
+        self.stop()
+        self._thread.join()
+
+    def _wake(self) -> None:
+        with contextlib.suppress(OSError):  # it has been woken often enough, or has ended
+            self._waker.send(b"\0")
+
+    def _run(self) -> None:
+        try:
+            while self._stop_by == math.inf or (self._has_unsent() and time.monotonic() < self._stop_by):
+                self._move_bytes()
+                self._resolve()
+        finally:
+            self._stopped = True
+            self._refuse_requests()
+            while self._arrivals:
+                self._refuse(self._arrivals.popitem()[1])
+            self._close_streams()
+            for resource in (self._selector, self._waker, self._woken):
+                resource.close()
+            self._release()
+            atexit.unregister(self._join)
+
+    def _close_streams(self) -> None:
+        """End each stream, and wait until the other rank ends it too: then that rank has all that it needs."""
+        deadline = time.monotonic() + self._linger
+        for stream in self._streams.values():
+            _end_writing(stream)
+        for stream in self._streams.values():
+            with stream, contextlib.suppress(OSError):
+                while (seconds := deadline - time.monotonic()) > 0:
+                    stream.settimeout(seconds)
+                    if not stream.recv_into(self._buffer):
+                        break
+
+    def _has_unsent(self) -> bool:
+        return any(map(self._mailbox.unsent, self._streams))
+
+    def _move_bytes(self) -> None:
+        for peer, stream in self._streams.items():
+            writing = selectors.EVENT_WRITE if self._mailbox.unsent(peer) else 0
+            self._selector.modify(stream, selectors.EVENT_READ | writing, peer)
+        seconds = min(self._mailbox.deadline, self._stop_by) - time.monotonic()
+        for key, _ in self._selector.select(min(seconds, _LONGEST_WAIT)):
+            if key.data is None:
+                self._take_requests()
+            else:
+                self._serve(key.data)
+        self._mailbox.tick(time.monotonic())
+
+    def _take_requests(self) -> None:
+        self._woken.recv_into(self._buffer)
+        while not self._requests.empty():
+            tag, messages, most, self._arrivals[tag] = self._requests.get()
+            self._mailbox.begin(tag, messages, most, time.monotonic())
+
+    def _serve(self, peer: int) -> None:
+        stream = self._streams[peer]
+        with contextlib.suppress(OSError):  # the socket is full, or closed: reading finds that after the last byte
+            while data := self._mailbox.unsent(peer):
+                self._mailbox.sent(peer, stream.send(data), time.monotonic())
+        try:
+            count = stream.recv_into(self._buffer)
+        except BlockingIOError:
+            return
+        except OSError:
+            count = 0
+        if count:
+            self._mailbox.received(peer, self._buffer[:count], time.monotonic())
+        else:
+            self._end(peer)
+
+    def _end(self, peer: int) -> None:
+        self._mailbox.ended(peer)
+        with self._streams.pop(peer) as stream:
+            self._selector.unregister(stream)
+            _end_writing(stream)
+
+    def _resolve(self) -> None:
+        for tag, outcome in self._mailbox.take_outcomes().items():
+            if isinstance(outcome, dict):
+                self._arrivals.pop(tag).set_result(outcome)
+            else:
+                self._arrivals.pop(tag).set_exception(outcome)
+
+    def _refuse_requests(self) -> None:
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._refuse(self._requests.get_nowait().arrival)
+
+    def _refuse(self, arrival: Future[dict[int, bytearray]]) -> None:
+        arrival.set_exception(lost_connection(self._rank, "This rank has closed its streams."))
+
+
+def _end_writing(stream: socket.socket) -> None:
+    """Closing would not do: forked processes, such as a DataLoader's, have copies of the socket."""
+    with contextlib.suppress(OSError):
+        stream.shutdown(socket.SHUT_WR)

@@ -1,0 +1,187 @@
+"""Replaces a channel of collectives by streams if its ranks are far apart.
+
+Each rank runs a gateway and dials all others, so a pair connects if either rank can reach the other. The ranks decide
+everything from what they have all-gathered over the first channel, so they all decide the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import logging
+import os
+import secrets
+import socket
+import time
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import TypeVar
+
+import msgspec
+
+import torch
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish
+from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
+from kvstore.config import ENVIRONMENT, Config, read_config
+from kvstore.errors import AddressError, KVStoreError
+from kvstore.network.addresses import advertised_host, host_fingerprint, join_tcp, parse_ports
+from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
+
+log = logging.getLogger("kvstore")
+T = TypeVar("T")
+
+_CONNECT_SECONDS = 10.0
+_POLL_SECONDS = 0.05
+_FLUSH_SECONDS = 1.0
+"""The data has arrived by then. This is for the ends of the streams, which other ranks wait for."""
+_MOST_BYTES = 2**20
+
+
+class _Offer(msgspec.Struct):
+    """Where a rank's gateway listens, or why it has none."""
+
+    gateway: tuple[str, int] | None = None
+    problem: str = ""
+
+
+class _Progress(msgspec.Struct):
+    """The state of the streams that a rank has dialed, by the rank dialed, and whether its time is up."""
+
+    links: dict[int, LinkStatus]
+    expired: bool
+
+
+def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
+    """Return a channel of streams if some ranks are far apart and all can be connected, else `channel`.
+
+    Every rank calls it. `timeout` is the process group's. Raises as `exchange`, and ParameterError for a bad variable.
+    """
+    if channel.round_trip() < FAR:
+        return channel
+    machines, keys = zip(*_shared(channel, (host_fingerprint(), secrets.token_hex(32)), tuple[str, str]), strict=True)
+    if len(set(machines)) == 1:  # the machine is merely busy
+        return channel
+    config = _settings()
+    with contextlib.ExitStack() as unless_used:
+        tunnel, offer = _start_gateway(keys[0], config)
+        if tunnel is not None:
+            unless_used.callback(tunnel.close)
+        streams = _connect(channel, tunnel, offer, unless_used)
+        if tunnel is None or streams is None:
+            return channel
+        unless_used.pop_all()
+
+    def release() -> None:
+        tunnel.close(_FLUSH_SECONDS)
+        channel.close()
+
+    return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release)
+
+
+def _shared(channel: Channel, own: T, kind: type[T]) -> list[T]:
+    """Return the value of each rank."""
+    message = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
+    received = finish(channel.exchange(channel.tag(), [message] * channel.world_size, None, _MOST_BYTES))
+    return [msgspec.msgpack.decode(other.numpy().data, type=kind) for other in received]
+
+
+def _settings() -> Config:
+    """Read the variables that apply here. The others belong to stores."""
+    variables = {ENVIRONMENT[name] for name in ("gateway_port", "dead_after", "heartbeat")}
+    config = read_config({name: text for name, text in os.environ.items() if name in variables}, required=())
+    parse_ports(config.gateway_port or "0", "gateway_port")
+    return config
+
+
+def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
+    """A rank that cannot listen may still dial the others."""
+    if not hasattr(socket, "send_fds"):
+        return None, _Offer(problem="its operating system has no Unix sockets")
+    try:
+        tunnel = Tunnel(secret, config.dead_after)
+    except KVStoreError as error:
+        return None, _Offer(problem=str(error))
+    try:
+        with _listen(_own_host(secret), config.gateway_port or "0") as listener:
+            tunnel.serve(listener)
+            return tunnel, _Offer(listener.getsockname()[:2])
+    except AddressError as error:
+        return tunnel, _Offer(problem=str(error))
+
+
+def _own_host(secret: str) -> str:
+    """Return the address of gloo's interface, else the one on the route to the master. Raises AddressError."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+    master = os.environ.get("MASTER_ADDR") or ("" if interface else socket.gethostname())
+    try:
+        return advertised_host(Config(root_uri=master, interface=interface, secret=secret))
+    except AddressError as error:  # its text names the variables of stores
+        lacking = f"address on interface {interface!r}" if interface else f"route to {master!r}"
+        raise AddressError(f"it has no {lacking}") from error
+
+
+def _listen(host: str, ports: str) -> socket.socket:
+    """Listen on the first free port of a range. Raises AddressError."""
+    for port in parse_ports(ports, "gateway_port"):
+        try:
+            return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        except OSError as error:
+            problem = os.strerror(error.errno) if error.errno else str(error)
+    raise AddressError(f"cannot listen on {join_tcp(host, ports)}: {problem}")
+
+
+def _connect(
+    channel: Channel, tunnel: Tunnel | None, offer: _Offer, cleanup: contextlib.ExitStack
+) -> dict[int, socket.socket] | None:
+    """Return the stream to each other rank, or None if collectives remain in use. `cleanup` closes the streams."""
+    rank, offers = channel.rank, _shared(channel, offer, _Offer)
+    peers = [peer for peer in range(channel.world_size) if peer != rank]
+    gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
+    ends: dict[tuple[int, int], socket.socket] = {}  # by the rank that dials, and the rank dialed
+    if tunnel is not None:
+        ends |= {(peer, rank): cleanup.enter_context(tunnel.accept(str(peer))) for peer in peers}
+        ends |= {(rank, peer): cleanup.enter_context(tunnel.open(at, str(rank))) for peer, at in gateways.items()}
+    deadline = time.monotonic() + _CONNECT_SECONDS
+    while True:
+        own = {} if tunnel is None else {peer: tunnel.status(at, str(rank)) for peer, at in gateways.items()}
+        reports = _shared(channel, _Progress(own, tunnel is None or time.monotonic() > deadline), _Progress)
+        links = [report.links for report in reports]
+        chosen = {pair: _quickest(pair, links) for pair in itertools.combinations(range(channel.world_size), 2)}
+        unconnected = [pair for pair, direction in chosen.items() if direction is None]
+        if not unconnected:
+            break
+        if any(report.expired for report in reports):
+            if rank == 0 or rank in unconnected[0]:
+                _warn(unconnected[0], offers, links)
+            return None
+        time.sleep(_POLL_SECONDS)
+    directions = [direction for direction in chosen.values() if direction is not None]
+    if all(links[dialer][dialed].round_trip < FAR for dialer, dialed in directions):  # the ranks were merely busy
+        return None
+    streams = {sum(direction) - rank: ends.pop(direction) for direction in directions if rank in direction}
+    for unused in ends.values():
+        unused.close()
+    return streams
+
+
+def _quickest(pair: tuple[int, int], links: Sequence[dict[int, LinkStatus]]) -> tuple[int, int] | None:
+    """Return the dialing and the dialed rank of the pair's stream with the shorter round trip, if one is connected."""
+    statuses = {(one, other): links[one].get(other, LinkStatus()) for one, other in itertools.permutations(pair)}
+    connected = {direction: status.round_trip for direction, status in statuses.items() if status.connected}
+    return min(connected, key=connected.__getitem__, default=None)
+
+
+def _warn(pair: tuple[int, int], offers: Sequence[_Offer], links: Sequence[dict[int, LinkStatus]]) -> None:
+    causes = []
+    for dialer, dialed in itertools.permutations(pair):
+        if (gateway := offers[dialed].gateway) is None:
+            causes.append(f"Rank {dialed} does not listen: {offers[dialed].problem}.")
+        elif dialed in links[dialer]:
+            problem = links[dialer][dialed].problem or "no response"
+            causes.append(f"Rank {dialer} cannot reach {join_tcp(gateway[0], str(gateway[1]))}: {problem}.")
+    log.warning(
+        "ranks %d and %d cannot open parallel connections, so gradients are sent by the process group's backend, "
+        "which is several times slower on a long link. %s Set GLOO_SOCKET_IFNAME to the interface that leads to the "
+        "other machines, and KVSTORE_GATEWAY_PORT to a range of open ports, one for each rank of the machine",
+        *pair, " ".join(causes),
+    )  # fmt: skip

@@ -1,0 +1,142 @@
+"""Frames the messages on a rank's streams, and decides when an exchange has ended. It has no socket or clock.
+
+A message is its tag and its length (8 bytes each, little-endian), then its bytes. It may arrive before this rank has
+begun the exchange with that tag. Memory is allocated as bytes arrive, never for an announced length.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from kvstore.bindings.torch.ddp.channel import lost_connection, timed_out, too_large
+from kvstore.errors import KVStoreError
+
+Outcome: TypeAlias = dict[int, bytearray] | KVStoreError
+"""The message of each other rank, or the reason why the exchange has failed."""
+
+HEADER = struct.Struct("<QQ")
+
+
+@dataclass
+class _Stream:
+    unsent: deque[tuple[int, memoryview]] = field(default_factory=deque)
+    incomplete: bytearray = field(default_factory=bytearray)
+    messages: dict[int, bytearray] = field(default_factory=dict)
+    ended: bool = False
+
+    def announced(self, tag: int) -> int:
+        """Return the length of the message with this tag, or 0 if its header has not arrived."""
+        if tag in self.messages:
+            return len(self.messages[tag])
+        arriving, length = HEADER.unpack_from(self.incomplete) if len(self.incomplete) >= HEADER.size else (tag, 0)
+        return length if arriving == tag else 0
+
+
+@dataclass
+class _Exchange:
+    most: int
+    unsent: set[int]
+
+
+class Mailbox:
+    """An exchange is complete when all messages of the other ranks have arrived and this rank's have been written.
+
+    Exchanges fail after `timeout` seconds in which no byte was read or written.
+    """
+
+    def __init__(self, rank: int, peers: Iterable[int], timeout: float) -> None:
+        self._rank = rank
+        self._timeout = timeout
+        self._streams = {peer: _Stream() for peer in peers}
+        self._exchanges: dict[int, _Exchange] = {}
+        self._outcomes: dict[int, Outcome] = {}
+        self._progress = -math.inf
+
+    @property
+    def deadline(self) -> float:
+        """When `tick` has to be called next."""
+        return self._progress + self._timeout if self._exchanges else math.inf
+
+    def begin(self, tag: int, messages: Mapping[int, memoryview], most: int, now: float) -> None:
+        """Queue a message for each other rank, and expect at most `most` bytes from each."""
+        exchange = self._exchanges[tag] = _Exchange(most, set())
+        for peer, stream in self._streams.items():
+            if not stream.ended:
+                parts = (memoryview(HEADER.pack(tag, len(messages[peer]))), messages[peer])
+                stream.unsent.extend((tag, part) for part in parts if part)
+                exchange.unsent.add(peer)
+        self._progress = now
+        self._settle(tag)
+
+    def unsent(self, peer: int) -> memoryview | None:
+        """Return the next bytes to write to a rank's stream."""
+        unsent = self._streams[peer].unsent
+        return unsent[0][1] if unsent else None
+
+    def sent(self, peer: int, count: int, now: float) -> None:
+        """Note that the first `count` bytes of `unsent` were written."""
+        unsent, self._progress = self._streams[peer].unsent, now
+        tag, part = unsent.popleft()
+        if count < len(part):
+            unsent.appendleft((tag, part[count:]))
+        elif tag in self._exchanges and not (unsent and unsent[0][0] == tag):
+            self._exchanges[tag].unsent.remove(peer)
+            self._settle(tag)
+
+    def received(self, peer: int, data: bytes | memoryview, now: float) -> None:
+        stream, self._progress = self._streams[peer], now
+        stream.incomplete += data
+        while len(stream.incomplete) >= HEADER.size:
+            tag, length = HEADER.unpack_from(stream.incomplete)
+            end = HEADER.size + length
+            complete = len(stream.incomplete) >= end
+            if complete:
+                stream.messages[tag] = stream.incomplete[HEADER.size : end]
+                del stream.incomplete[:end]
+            self._settle(tag)
+            if not complete:
+                return
+
+    def ended(self, peer: int) -> None:
+        """Note the end of a rank's stream. That is an error only for exchanges that lack its message."""
+        self._streams[peer].ended = True
+        self._streams[peer].unsent.clear()
+        for tag, exchange in list(self._exchanges.items()):
+            exchange.unsent.discard(peer)
+            self._settle(tag)
+
+    def tick(self, now: float) -> None:
+        if now < self.deadline:
+            return
+        tag, exchange = next(iter(self._exchanges.items()))
+        late = [peer for peer, stream in self._streams.items() if tag not in stream.messages or peer in exchange.unsent]
+        error = timed_out(self._rank, f"It waited {self._timeout:g} s for rank {', '.join(map(str, late))}.")
+        self._outcomes |= {tag: error.fresh(rank=late[0]) for tag in self._exchanges}
+        self._exchanges.clear()
+
+    def take_outcomes(self) -> dict[int, Outcome]:
+        """Return the exchanges that have ended since the last call, by tag."""
+        outcomes, self._outcomes = self._outcomes, {}
+        return outcomes
+
+    def _settle(self, tag: int) -> None:
+        if tag in self._exchanges and (outcome := self._outcome(tag)) is not None:
+            self._outcomes[tag] = outcome
+            del self._exchanges[tag]
+
+    def _outcome(self, tag: int) -> Outcome | None:
+        exchange = self._exchanges[tag]
+        for peer, stream in self._streams.items():
+            if stream.announced(tag) > exchange.most:
+                return too_large(peer, stream.announced(tag), exchange.most)
+            if stream.ended and tag not in stream.messages:
+                detail = f"Rank {peer} has exited or failed, or was unreachable for KVSTORE_DEAD_AFTER."
+                return lost_connection(self._rank, detail).fresh(rank=peer)
+        if exchange.unsent or any(tag not in stream.messages for stream in self._streams.values()):
+            return None
+        return {peer: stream.messages.pop(tag) for peer, stream in self._streams.items()}
