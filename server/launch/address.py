@@ -96,13 +96,13 @@ class PublicAddress:
             }.get(error.errno or 0, str(error))
             raise AddressError(f"cannot listen on {where}: {trouble}", address=where) from error
 
-    @property
-    def advice(self) -> str:
+    def advice(self, gossip: bool = False) -> str:
         """Tell users which port has to be reachable, and from where this address cannot be."""
-        if (self.host, self.dialed_port) == (self.listen_host, self.listen_port):
-            text = f"Only one TCP port has to be reachable: {self}"
-        else:
-            text = f"Only one TCP port has to be reachable: {self} must lead to port {self.listen_port} of this machine"
+        text = f"Only one TCP port has to be reachable: {self}"
+        if gossip:
+            text = f"Gossip workers have to reach each other directly, and this TCP port: {self}"
+        if (self.host, self.dialed_port) != (self.listen_host, self.listen_port):
+            text += f" must lead to port {self.listen_port} of this machine"
         if addresses.is_loopback(self.host):
             return f"{text}. That is a loopback address, so other machines need an ssh tunnel to it"
         if (numeric := _numeric(self.host)) is not None and not numeric.is_global:

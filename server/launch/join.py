@@ -11,12 +11,12 @@ from pathlib import Path
 
 import click
 
-from kvstore.config import REQUIRED_FOR_GOSSIP, environment_of, read_config
+from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
 from kvstore.machines.member import silence_limit
-from kvstore.network.addresses import join_gateway
+from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
@@ -30,6 +30,7 @@ from kvstore.server.tables import remark
 
 LAUNCHER = "launcher"
 SILENT = 3.0  # seconds without an answer after which users are told why
+UNEXPLAINED = 10.0  # the same, if the link shows no fault
 FLUSH = 2.0  # seconds for the last message to reach the launcher
 
 
@@ -41,6 +42,16 @@ def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | No
     """
     with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as guest:
         return guest.run()
+
+
+def gossip_warning(config: Config) -> str:
+    """Return a warning if a gossip worker behind a tunnel or proxy has no address to give to its peers; else ''."""
+    if config.num_servers or config.node_host or config.interface or not (config.proxy or is_loopback(config.root_uri)):
+        return ""
+    return (
+        "gossip workers connect to each other directly, not through a tunnel or proxy. Unless all run on this machine, "
+        "set DMLC_NODE_HOST to an address at which the others reach it"
+    )
 
 
 class _Join:
@@ -60,6 +71,8 @@ class _Join:
         self.told: set[str] = set()  # what users were told about the current outage
 
     def run(self) -> int:
+        if text := gossip_warning(self.config):
+            _say(text)
         while self.orders.code is None and not self.signals:
             # Messages queue up during an outage. The first one has to wait for the round-trip time.
             is_due = time.monotonic() >= self.attended + (SILENT if self.told else TICK)
@@ -127,17 +140,14 @@ class _Join:
 
         A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
         """
-        link = self.transport.link(LAUNCHER)
-        problem = (
-            link.problem or f"{self.address}: {'the launcher does not respond' if link.connected else 'no response'}"
-        )
-        text = f"cannot reach the launcher at {problem}; retrying" + (
-            "" if self._runs else f" for up to {self._timeout:g} s"
-        )
-        if text not in self.told:
+        cause, silence = self.transport.link(LAUNCHER).problem, time.monotonic() - self.heard
+        problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
+        limit = "" if self._runs else f" for up to {self._timeout:g} s"
+        text = f"cannot reach the launcher at {problem}; retrying{limit}"
+        if text not in self.told and (cause or (not self.told and silence > UNEXPLAINED)):
             self.told.add(text)
             _say(text)
-        if self._runs or time.monotonic() <= self.heard + self._timeout:
+        if self._runs or silence <= self._timeout:
             return True
         if self._worker_code == 0 and self.orders.run:
             return False

@@ -205,7 +205,7 @@ class Plan:
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
             f"waiting up to {seconds} s for {others} from other machines. Start each one with\n  gradkv join "
-            f"{option}{write_token(worker)} -- {shlex.join(self.command)}\n{self.public.advice}"
+            f"{option}{write_token(worker)} -- {shlex.join(self.command)}\n{self.public.advice(self.gossip)}"
         )
 
     def remark(self, inherited: Mapping[str, str]) -> str:

@@ -221,12 +221,12 @@ class Supervision:
     @property
     def losses(self) -> str:
         """The last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
-        first_remote = self.plan.workers - self.plan.elsewhere
-        if not self.plan.elsewhere or (len(self.lost_workers) == 1 and min(self.lost_workers) < first_remote):
-            return ""  # the verdict names it
+        in_verdict = self.cut_short or len(self.lost_workers) == 1  # then it explains the local ones
+        first = self.plan.workers - self.plan.elsewhere if in_verdict or not self.plan.elsewhere else 0
         named = [
             f"worker {rank} on {host or 'an unknown host'}, which {self._causes.get(rank, 'stopped responding')}"
             for rank, host in sorted(self.lost_workers.items())
+            if rank >= first
         ]
         return f"the job lost {'; '.join(named)}" if named else ""
 

@@ -311,9 +311,10 @@ class _Launch:
             left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == State.LEFT
             self._act(self.supervision.exited(process, code, now, self._suspended(), left))
         if self.reception:
-            for guest, told in self.reception.receive():
-                self._ended_elsewhere(self.reception.guests, guest, told, now)
+            reports = self.reception.receive()
             self._act(map(Say, self.reception.guests.take_news()))
+            for guest, told in reports:
+                self._ended_elsewhere(self.reception.guests, guest, told, now)
             self.supervision.guests = self.reception.guests.running
         self._act(self.supervision.tick(now))
 

@@ -23,6 +23,7 @@ from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
+from kvstore.server.launch.join import gossip_warning
 from kvstore.server.launch.token import write_token
 
 JOB = {
@@ -195,7 +196,7 @@ def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str
     with job(OUTLIVES_THE_SCHEDULER, "-n", workers) as (launcher, joined):
         here, _ = (process.communicate(timeout=30)[0] for process in (launcher, joined))
     assert here.splitlines()[-2] == f"kvstore-server: {verdict}"
-    assert here.splitlines()[-1].startswith("kvstore-server: the job lost worker 0 on ")
+    assert re.match(f"kvstore-server: the job lost .*worker {int(workers) - 1} on ", here.splitlines()[-1])
     assert (launcher.returncode, joined.returncode) == (code, 7)
 
 
@@ -219,3 +220,17 @@ report_briefly()
 postpone(KeyboardInterrupt())"""
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
     assert done.stderr == "interrupted at <string>, line 3\n"
+
+
+@pytest.mark.parametrize(
+    ("settings", "warns"),
+    [
+        ({"root_uri": "127.0.0.1"}, True),
+        ({"root_uri": "10.0.0.1", "proxy": "socks5://127.0.0.1:1080"}, True),
+        ({"root_uri": "10.0.0.1"}, False),
+        ({"root_uri": "127.0.0.1", "node_host": "10.0.0.2"}, False),
+        ({"root_uri": "127.0.0.1", "num_servers": 1}, False),
+    ],
+)
+def test_a_gossip_worker_behind_a_tunnel_is_told_that_it_needs_an_address(settings, warns):
+    assert ("set DMLC_NODE_HOST" in gossip_warning(Config(**settings))) == warns

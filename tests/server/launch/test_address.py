@@ -62,5 +62,5 @@ def test_what_cannot_be_listened_on():
     ],
 )
 def test_advice(address, said, hint):
-    first, _, rest = address.advice.partition(". That is a ")
+    first, _, rest = address.advice().partition(". That is a ")
     assert (first, rest.partition(" ")[0]) == (f"Only one TCP port has to be reachable: {said}", hint)

@@ -11,9 +11,9 @@ from kvstore.server.launch.supervision import Phase, Supervision
 from kvstore.terms import Role
 
 
-def job():
+def job(min_workers=1):
     """Worker 0 is local, and workers 1 and 2 are remote."""
-    supervision = Supervision(Plan(command=("true",), workers=3, servers=1, elsewhere=2, min_workers=1))
+    supervision = Supervision(Plan(command=("true",), workers=3, servers=1, elsewhere=2, min_workers=min_workers))
     for process in (Process(Role.SCHEDULER, 0), *supervision.plan.others):
         supervision.started(process, 0.0)
     supervision.running()
@@ -57,3 +57,11 @@ def test_the_launch_ends_when_all_workers_have_finished_even_if_the_scheduler_mi
         assert supervision.phase is Phase.LEAVING
     supervision.tick(200.0 + supervision.plan.drain)
     assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+
+
+def test_a_local_worker_that_failed_for_lack_of_a_remote_one_is_left_to_the_verdict():
+    supervision = job(min_workers=0)
+    supervision.hear_status(status("lost", "lost", "active"))
+    supervision.exited(Process(Role.WORKER, 0), 1, 1.0)
+    assert supervision.verdict == "worker 0 exited with code 1"
+    assert supervision.losses == "the job lost worker 1 on host1, which stopped responding"
