@@ -74,7 +74,8 @@ class Job:
         """Bytes that a CUBIC connection sustains per round trip: the greater of its own and Reno's mean window."""
         if not self.loss:
             return LARGEST_WINDOW
-        return min(PACKET * max(1.054 * (self.latency / self.loss) ** 0.75, 1.22 / self.loss**0.5), LARGEST_WINDOW)
+        cubic, reno = 1.054 * math.pow(self.latency / self.loss, 0.75), 1.22 / math.sqrt(self.loss)
+        return min(PACKET * max(cubic, reno), LARGEST_WINDOW)
 
     def throughput(self, connections: int) -> float:
         """Bytes of payload per second over so many connections."""
@@ -85,7 +86,7 @@ class Job:
         in_flight = min(self.throughput(connections) * self.latency, size)
         growth = max(in_flight / (connections * FIRST_WINDOW), 1.0)
         slow_start = math.log2(growth) - (1 - 1 / growth)  # the window doubles in each round trip
-        retransmission = 1 - (1 - self.loss) ** (in_flight / PACKET)  # a loss in the last window costs a round trip
+        retransmission = 1 - math.pow(1 - self.loss, in_flight / PACKET)  # a loss in the last window costs a trip
         return (slow_start + retransmission) * self.latency
 
 

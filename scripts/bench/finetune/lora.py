@@ -96,10 +96,11 @@ def main(text: TextIO | None, latency: float, sync_every: int, delay: int, timeo
     for ending in ENDINGS:
         signal.signal(ending, signal.default_int_handler)
     settings, local = Settings(text_sha256="", workers=WORKERS, **shared), {"sync_every": sync_every, "delay": delay}
+    rate: float = shared["rate"]
     runs = {
         "DDP, unlimited link": (None, 0.0, 0.0),
         "local steps, unlimited link": (local, 0.0, 0.0),
-        f"local steps, {settings.rate:g} Mbit/s, {latency:g} ms": (local, settings.rate, latency / 1000),
+        f"local steps, {rate:g} Mbit/s, {latency:g} ms": (local, rate, latency / 1000),
     }
     results = []
     with tempfile.TemporaryDirectory() as name:
