@@ -72,7 +72,7 @@ class Tunnel:
 
     Args:
         secret: authenticates connections; it must be the same at both ends.
-        timeout: seconds without contact after which a stream ends.
+        timeout: the longest outage in seconds that a stream outlasts.
         proxy: the URL of a SOCKS5 proxy through which gateways are dialed.
 
     Raises:

@@ -27,7 +27,7 @@ _HEARTBEAT = 1.0
 
 
 class Stream(Generic[C]):
-    """The state of one end. The stream expires after `timeout` seconds without a byte from the peer."""
+    """The state of one end. The stream outlasts outages of up to `timeout` seconds."""
 
     def __init__(self, timeout: float, now: float) -> None:
         self.sender, self.receiver = Sender(), Receiver()
@@ -53,7 +53,8 @@ class Stream(Generic[C]):
         return bool(self.connections) and now - self._heard_at <= self._silence_limit
 
     def is_expired(self, now: float) -> bool:
-        return now - self._heard_at > self._timeout
+        """The silence is longer than the outage, by the age of the last heartbeat and the time to reconnect."""
+        return now - self._heard_at > self._timeout + self._silence_limit + self.heartbeat
 
     def connections_to_open(self, now: float) -> int:
         """How many the dialer should add. After silence that is one, since its address may have changed."""

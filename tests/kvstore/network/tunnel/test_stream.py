@@ -134,12 +134,12 @@ def test_every_byte_arrives_once_and_in_order_whatever_happens_to_connections(se
     assert transfer.sent > len(transfer.data)
 
 
-def test_a_stream_resumes_after_an_outage_shorter_than_its_timeout_and_drops_the_dead_connections():
+def test_a_stream_resumes_after_an_outage_as_long_as_its_timeout_and_drops_the_dead_connections():
     transfer = Transfer(random.Random(0).randbytes(6_000_000), bandwidth=1e6, round_trip=0.1, window=20_000)
     transfer.run(2)
     old = set(transfer.dialer.connections)
     transfer.silent, transfer.is_down = old, True
-    transfer.run(TIMEOUT - 1)
+    transfer.run(TIMEOUT)
     assert set(transfer.dialer.connections) == old, "they might have come back"
     transfer.is_down = False
     transfer.finish()
@@ -148,10 +148,10 @@ def test_a_stream_resumes_after_an_outage_shorter_than_its_timeout_and_drops_the
 
 def test_silence_expires_a_stream_unless_this_process_was_paused():
     running, paused = Stream(TIMEOUT, 0.0), Stream(TIMEOUT, 0.0)
-    for tenth in range(302):
+    for tenth in range(332):
         running.tick(tenth / 10)
     paused.tick(100.0)
-    assert (running.is_expired(30.1), paused.is_expired(100.0)) == (True, False)
+    assert (running.is_expired(33.1), paused.is_expired(100.0)) == (True, False)
 
 
 def test_a_receiver_that_does_not_consume_stops_its_sender_at_the_window():
