@@ -52,9 +52,19 @@ def check_rounds():
     assert not {"save_checkpoint"} & vars(run.trainer).keys()
 
 
+def check_the_default_merge_is_spectral():
+    default, spectral, mean = (
+        fit(LocalStepsCallback(3, compression_params=None, outer_merge=merge), max_steps=3).weights
+        for merge in (None, "spectral", "mean")
+    )
+    assert torch.equal(default, spectral)
+    assert not torch.allclose(default, mean)
+
+
 def check_traffic_and_metrics():
     plain = fit(net=Net(1024), max_epochs=2)
-    run = fit(make(), net=Net(1024), max_epochs=2, logger=(logger := Recorder()), log_every_n_steps=2)
+    callback = LocalStepsCallback(3, outer_merge="mean")  # the target has rank one, which the spectral merge slows down
+    run = fit(callback, net=Net(1024), max_epochs=2, logger=(logger := Recorder()), log_every_n_steps=2)
     assert held_out_loss(run.net) < 0.9 * held_out_loss(Net(1024))
     assert plain.watcher.traffic > 10 * run.watcher.traffic > 0
     assert [(row["step"], row["gradkv/sent_bytes"] > 0) for row in logger.rows] == [

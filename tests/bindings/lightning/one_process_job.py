@@ -48,7 +48,7 @@ def check_one_device():
 
 def check_forked_ranks():
     found = [fit(None, devices=2, strategy=STRATEGY)]
-    for callback in (CompressionCallback(), LocalStepsCallback(2)):
+    for callback in (CompressionCallback(), LocalStepsCallback(2, outer_merge="mean")):
         trained = fit(callback, devices=2, strategy=STRATEGY)
         assert all(torch.equal(torch.load(FOLDER / f"weights{rank}.pt"), trained) for rank in range(2))
         assert not any(torch.equal(trained, other) for other in found)

@@ -54,7 +54,7 @@ class Run:
             self.net[place].requires_grad_(False)
         self.local = self.trainer = None
         if binding in ("LocalSteps", "delayed"):
-            settings = {"compression_params": None, "outer_merge": "mean", **settings}
+            settings = {"compression_params": None, **settings}
             settings |= {"delay": 1, "fragments": 2} if binding == "delayed" else {}
             self.local = LocalSteps(self.net, 4, store, **settings)
         elif binding == "Trainer":
@@ -200,7 +200,7 @@ def warnings_in(caplog):
 
 
 def through_all_edits(binding, store):
-    run, seen = Run(binding, store, frozen=[3]).train(1), {}
+    run, seen = Run(binding, store, frozen=[3], outer_merge="mean").train(1), {}
     for edit in EDITS:
         edit(run)
         seen[edit.__name__] = run.train(5).weights()
