@@ -109,7 +109,7 @@ class Channel(BaseChannel):
         super().__init__(backend.rank(), backend.size())
         self.backend = backend
         self.device = device or torch.device("cpu")
-        self._round_trip: float | None = None
+        self._round_trip = 0.0
 
     def exchange(
         self, tag: int, messages: Sequence[Tensor], sizes: Sequence[int] | None, most: int
@@ -124,18 +124,17 @@ class Channel(BaseChannel):
         return wait()
 
     def round_trip(self) -> float:
-        """Return the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
-        if self._round_trip is None:
-            best = math.inf
-            for _ in range(_PROBES):
-                start = time.perf_counter()
-                self.all_gather([0])
-                best = min(best, time.perf_counter() - start)
-            self._round_trip = max(own for (own,) in self.all_gather([int(min(best, 60) * 1e6)])) / 1e6
+        """Measure the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
+        best = math.inf
+        for _ in range(_PROBES):
+            start = time.perf_counter()
+            self.all_gather([0])
+            best = min(best, time.perf_counter() - start)
+        self._round_trip = max(own for (own,) in self.all_gather([int(min(best, 60) * 1e6)])) / 1e6
         return self._round_trip
 
     def segment_elements(self) -> float:
-        return max(_SEGMENT_PER_SECOND * self.round_trip(), _LEAST_SEGMENT)
+        return max(_SEGMENT_PER_SECOND * (self._round_trip or self.round_trip()), _LEAST_SEGMENT)
 
     def close(self) -> None:
         backend, self.backend = self.backend, None

@@ -30,6 +30,8 @@ from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
 log = logging.getLogger("kvstore")
 T = TypeVar("T")
 
+_DOUBTFUL_ROUND_TRIP = 0.1
+"""Busy CPUs can explain a shorter round trip, so it is measured again: the shorter, the more often."""
 _CONNECT_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _FLUSH_SECONDS = 1.0
@@ -56,10 +58,11 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
 
     Every rank calls it. `timeout` is the process group's. Raises as `exchange`, and ParameterError for a bad variable.
     """
-    if channel.round_trip() < FAR:
+    if (round_trip := channel.round_trip()) < FAR:
         return channel
     machines, keys = zip(*_shared(channel, (host_fingerprint(), secrets.token_hex(32)), tuple[str, str]), strict=True)
-    if len(set(machines)) == 1:  # the machine is merely busy
+    rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
+    if len(set(machines)) == 1 or any(channel.round_trip() < FAR for _ in rechecks):  # the ranks were merely busy
         return channel
     config = _settings()
     with contextlib.ExitStack() as unless_used:

@@ -82,6 +82,12 @@ def test_near_ranks_start_no_relay(network):
     assert (network.kinds(2), network.tunnels) == ({Channel}, [])
 
 
+def test_ranks_that_were_busy_at_first_start_no_relay(network, monkeypatch):
+    measured = {rank: iter([0.02, 0.03, 0.01, 0.004]) for rank in range(2)}
+    monkeypatch.setattr(Channel, "round_trip", lambda channel: next(measured[channel.rank]))
+    assert (network.kinds(2), network.tunnels) == ({Channel}, [])
+
+
 def test_the_ranks_of_one_busy_machine_start_no_relay(network, monkeypatch):
     monkeypatch.setattr(connect, "host_fingerprint", lambda: "the same")
     assert (network.kinds(2), network.tunnels) == ({Channel}, [])

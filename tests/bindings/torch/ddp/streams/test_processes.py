@@ -25,7 +25,12 @@ from tests.simulator import pretend  # noqa: E402
 @contextmanager
 def distant():
     """Channels that are opened in this block use streams."""
-    changes = {"FAR": 0, "_CONNECT_SECONDS": 60, "host_fingerprint": lambda: str(os.getpid())}
+    changes = {
+        "FAR": 0,
+        "_DOUBTFUL_ROUND_TRIP": 0,
+        "_CONNECT_SECONDS": 60,
+        "host_fingerprint": lambda: str(os.getpid()),
+    }
     with mock.patch.multiple(connect, **changes):
         yield
 
