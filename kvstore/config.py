@@ -59,7 +59,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         join. 0: a failed worker ends the job. Only the scheduler's setting matters.
     interface, node_host: the network interface, or the address, at which other processes reach this one.
     bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
-    gateway_port: the port or port range at which a server accepts parallel connections from distant workers.
+    gateway_port: the port or port range at which a server, or a rank's DDP hook, accepts parallel connections from
+        distant machines.
     gateway: `root_uri` and `root_port` are those of a launcher's gateway, which leads to all processes of the job.
         `gradkv join` sets it.
     proxy: a proxy through which this process reaches that gateway: socks5://[USER:PASSWORD@]HOST:PORT.

@@ -57,7 +57,7 @@ class Dial(msgspec.Struct, tag=True):
 
 
 class Close(msgspec.Struct, tag=True):
-    """Exit when all streams are flushed, or after `flush` seconds."""
+    """Exit when all streams are flushed, or have made no progress for `flush` seconds."""
 
     flush: float
 

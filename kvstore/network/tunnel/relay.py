@@ -22,8 +22,8 @@ from kvstore.network.tunnel.pump import Pump
 from kvstore.network.tunnel.sockets import accepted, spawn
 
 _POLL = 0.1
-_ORPHAN_FLUSH = 1.0
-"""Seconds in which the relay of a process that has died tells its peers that the streams have ended."""
+_ORPHAN_FLUSH = 2.0
+"""Seconds without progress after which the relay of a process that has died stops delivering its last bytes."""
 _COMMANDS: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
 
 
@@ -43,10 +43,13 @@ class Relay:
         asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
         while not self._flush.done() and os.getppid() == self._settings.parent:
             await asyncio.wait([self._flush], timeout=_POLL)
-        deadline = time.monotonic() + (self._flush.result() if self._flush.done() else _ORPHAN_FLUSH)
+        patience, start = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH, time.monotonic()
         await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
-        while time.monotonic() < deadline and not all(pump.is_flushed for pump in self._pumps):
+        while any(time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()):
             await asyncio.sleep(_POLL / 10)
+
+    def _unflushed(self) -> list[Pump]:
+        return [pump for pump in self._pumps if not pump.is_flushed]
 
     def _read_command(self) -> None:
         data, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND, 1)

@@ -40,6 +40,8 @@ class Sender:
         self.link = LinkEstimate()
         self.bytes_in_flight = 0
         self.ended = False
+        self.progressed_at = 0.0
+        """When a segment was last acknowledged."""
         self._flights: dict[int, _Flight] = {}
         self._lost: deque[tuple[int, Hashable]] = deque()  # segment numbers, each with the connection that failed it
         self._consumed = 0
@@ -86,6 +88,7 @@ class Sender:
         for number in (*ack.received, *range(self._consumed, ack.consumed)):
             if flight := self._flights.pop(number, None):
                 self.bytes_in_flight -= len(flight.segment.data)
+                self.progressed_at = now
                 self.link.deliver(flight.departure, len(flight.segment.data), now)
                 if flight.attempts == 1:
                     self._delay += (now - flight.sent_at - self._delay) / 8

@@ -113,6 +113,14 @@ def test_the_relay_of_a_killed_process_tells_the_peer_and_exits(stack):
         poll(lambda: relay.status() == psutil.STATUS_ZOMBIE)
 
 
+def test_the_last_bytes_of_a_process_that_has_exited_arrive_on_a_slow_link(stack):
+    address, far = gateway(stack)
+    proxy = stack.enter_context(Proxy(address, rate=40_000))
+    program = CHILD.replace('b"hello"', "bytes(200_000)").replace("end.recv(1)", "")
+    subprocess.run([sys.executable, "-c", program, SECRET, str(proxy.address[1])], check=True, timeout=PATIENCE)
+    assert read(far, 200_001) == bytes(200_000)
+
+
 def test_a_stream_without_contact_ends_after_its_timeout(stack):
     with socket.create_server(("127.0.0.1", 0)) as mute:
         assert patient(stack, tunnel(stack, timeout=0.5).open(mute.getsockname(), "peer")).recv(1) == b""
