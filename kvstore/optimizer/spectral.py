@@ -11,11 +11,16 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from kvstore.compression.codec import chunk_length
 from kvstore.compression.codecs.balanced import columns_of
-from kvstore.compression.kernels import spectral
-from kvstore.compression.kernels.threads import yielding
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.kernels.reference.spectral import BLOCK, aligned_empty
 from kvstore.optimizer.spec import Array
+
+_SAFE = (1e-12, 1e12)
+"""Squared norms for which no float32 product overflows, and none that matters underflows."""
 
 
 def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
@@ -30,4 +35,44 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
     for start in range(0, grad.size, length):
         chunk = grad[start : start + length][-(offset + start) % columns :]
         if (rows := chunk.size // columns) > 1 and columns > 1:
-            yielding(spectral).flatten_spectrum(chunk[: rows * columns].reshape(rows, columns))
+            flatten_spectrum(chunk[: rows * columns].reshape(rows, columns))
+
+
+@np.errstate(all="ignore")
+def flatten_spectrum(matrix: Array) -> None:
+    """Take the square roots of the singular values of each block of non-zero rows, and restore the norm; in place.
+
+    A matrix of at most `BLOCK` columns is a single block. One with NaN or infinity is unchanged.
+    """
+    if matrix.shape[1] <= BLOCK < len(matrix):
+        matrix = matrix.T
+    squares = np.einsum("ij,ij->i", matrix, matrix)
+    if not _SAFE[0] < squares.sum() < _SAFE[1]:
+        if 0 < (largest := np.abs(matrix).max()) < math.inf:
+            exponent = math.frexp(largest)[1]
+            np.ldexp(matrix, -exponent, out=matrix)
+            flatten_spectrum(matrix)
+            np.nan_to_num(np.ldexp(matrix, exponent, out=matrix), copy=False)  # an overflow becomes the largest float
+        return
+    rows = np.flatnonzero(squares)
+    if len(rows) < 2:
+        return
+    live = rows if len(rows) < len(matrix) else slice(None)  # a slice needs no copy
+    count, columns = math.ceil(len(rows) / BLOCK), matrix.shape[1]
+    height, width = 8 * math.ceil(len(rows) / count / 8), BLOCK * math.ceil(columns / BLOCK)
+    padded = aligned_empty(count * height * width).reshape(-1, width)
+    padded[: len(rows), :columns], padded[len(rows) :], padded[:, columns:] = matrix[live], 0, 0
+    _flatten_blocks(padded.reshape(count, height, width))
+    matrix[live] = padded[: len(rows), :columns]
+
+
+def _flatten_blocks(blocks: Array) -> None:
+    """Replace each block X by c (X X^T)^(-1/4) X, with the one factor c that keeps the norm of all together."""
+    kernels = kernels_for("spectral", blocks)
+    grams = kernels.gram_matrices(blocks)
+    # One scale for all blocks, so that a block of noise or weight decay is not raised to the level of the others.
+    grams /= np.sqrt(np.square(grams).sum(axis=(1, 2)).max())
+    factors, before = kernels.inverse_fourth_roots(grams), grams.trace(axis1=1, axis2=2).sum()
+    kernels.multiply(factors, grams)
+    factors *= np.sqrt(before / (grams * factors).sum())  # the squared norm of F X is the trace of F X X^T F^T
+    kernels.multiply(factors, blocks)

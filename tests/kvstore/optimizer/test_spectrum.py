@@ -1,13 +1,17 @@
 """`flatten_spectrum` against the singular value decomposition, and on degenerate matrices."""
 
-import threading
 import tracemalloc
 
 import numpy as np
 import pytest
-from threadpoolctl import threadpool_info, threadpool_limits
 
-from kvstore.compression.kernels import spectral
+from kvstore.compression.kernels.choose import host_folder
+from kvstore.optimizer import spectral
+
+
+@pytest.fixture
+def rng():
+    return np.random.default_rng(0)
 
 
 def flattened(matrix):
@@ -116,24 +120,4 @@ def test_scratch_memory_is_a_few_times_the_matrix(rng, shape):
     spectral.flatten_spectrum(matrix)
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert peak < 10 * matrix.nbytes
-
-
-def test_blas_has_one_thread_until_the_last_caller_is_done(rng, monkeypatch):
-    def threads():
-        return {found["num_threads"] for found in threadpool_info() if "numpy" in found["filepath"]}
-
-    seen, roots, matrix = [], spectral._inverse_fourth_roots, rng.standard_normal((8, 8))
-
-    def observed(grams):
-        if threading.current_thread() is threading.main_thread():
-            other = threading.Thread(target=flattened, args=(matrix,))
-            other.start()
-            other.join()
-        seen.append(threads())
-        return roots(grams)
-
-    monkeypatch.setattr(spectral, "_inverse_fourth_roots", observed)
-    with threadpool_limits(2, "blas"):
-        flattened(matrix)
-        assert (seen, threads()) == ([{1}, {1}], {2})
+    assert peak < (10 if host_folder() == "cpu" else 16) * matrix.nbytes

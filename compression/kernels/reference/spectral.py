@@ -1,0 +1,66 @@
+"""The matrix products of the spectral merge, in float32: the reference of `cpu/spectral`.
+
+Sums are taken in a fixed order and without BLAS, so the bits are the same on every CPU, and no threads are started.
+Blocks have the shape (count, height, width), where the height is a multiple of 8 up to `BLOCK` and the width is a
+multiple of `BLOCK`. Square matrices are padded with zeros to (count, height, BLOCK).
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from kvstore.compression.codec import Array
+
+BLOCK = 32
+"""The most rows of a block. The work per element is proportional to it, and larger blocks gain little."""
+PARTS = 16
+"""A dot product is summed in this many interleaved parts, which are then added by halving."""
+STEPS = np.array([(1.8206, 1.6386), (1.7777, 1.4544), (1.6968, 1.1523), (1.5545, 0.7436), (1.3731, 0.3999)], np.float32)
+"""With each (a, b), m (a - b m)^4 maps what is left of the interval [1e-4, 1] to the narrowest one that ends at 1."""
+
+
+def aligned_empty(size: int) -> Array:
+    """Return a flat float32 array that begins at a cache line, so that no vector of `PARTS` elements spans two."""
+    spare = np.empty(size + PARTS, np.float32)
+    return spare[-spare.ctypes.data // 4 % PARTS :][:size]
+
+
+def gram_matrices(blocks: Array) -> Array:
+    """Return X X^T for each block X."""
+    count, height, _ = blocks.shape
+    grams, parts = np.zeros((count, height, BLOCK), np.float32), blocks.reshape(count, height, -1, PARTS)
+    for row in range(height):
+        sums = np.add.reduce(parts[:, row, None] * parts, axis=2, initial=0)  # in order, since it is not the last axis
+        while half := sums.shape[2] // 2:
+            sums = sums[..., :half] + sums[..., half:]
+        grams[:, row, :height] = sums[..., 0]
+    return grams
+
+
+def multiply(squares: Array, blocks: Array) -> None:
+    """Replace each block X by S X."""
+    blocks[...] = _product(squares, blocks)
+
+
+def inverse_fourth_roots(grams: Array) -> Array:
+    """Return G^(-1/4) for symmetric matrices with eigenvalues from 0 to 1, by a coupled Newton iteration.
+
+    It is accurate to 3 % for eigenvalues above 1e-4. For smaller ones it levels off at 12, which limits the gain of
+    directions that hold only noise.
+    """
+    identity = np.eye(*grams.shape[1:], dtype=np.float32)
+    roots = rest = grams
+    for number, (a, b) in enumerate(STEPS):
+        step = a * identity - b * rest
+        roots = _product(step, roots) if number else step
+        if number + 1 < len(STEPS):
+            square = _product(step, step)
+            rest = _product(square, _product(rest, square))
+    return roots
+
+
+def _product(squares: Array, blocks: Array) -> Array:
+    total = np.zeros_like(blocks)
+    for k in range(blocks.shape[1]):
+        total += squares[:, :, k, None] * blocks[:, None, k]
+    return total
