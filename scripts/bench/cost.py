@@ -2,16 +2,19 @@
 
     python scripts/bench/cost.py
     python scripts/bench/cost.py --millions 124 --only auto --only LocalSteps --against ../older-checkout
+    python scripts/bench/cost.py --millions 124 --only LocalSteps --against-mean
 
 CPU time is that of all processes of the job, per worker, in copies: one copy is one `np.copyto` of the model. Memory is
 the peak resident size in models, including the interpreter and the model itself. Nothing is trained: the PyTorch rows
 also contain a trivial backward pass or an SGD step, which the row "PyTorch alone" shows by itself.
 
-With `--against`, another checkout runs the same jobs. The two jobs take turns, round by round.
+With `--against`, another checkout runs the same jobs. The two jobs take turns, round by round. With
+`--against-mean`, the other job is this checkout's `LocalSteps` with the plain mean in place of the spectral merge.
 """
 
 from __future__ import annotations
 
+import inspect
 import json
 import math
 import os
@@ -47,12 +50,20 @@ def shapes(millions: float) -> list[tuple[int, ...]]:
     return [(round((millions * 1e6 - sum(map(math.prod, layers))) / WIDTH), WIDTH), *layers]
 
 
-def array_round(way: str, store: Any, arrays: dict[str, Any]) -> Callable[[], object]:
+def outer_settings(merge: str) -> dict[str, Any]:
+    """Return the settings of `LocalSteps` as they are once its momentum has warmed up, with a round in every step."""
+    import kvstore
+
+    has_merges = "outer_merge" in inspect.signature(kvstore.LocalSteps).parameters  # an older checkout has none
+    return {"every": 1, "momentum": 0.5} | ({"outer_merge": merge} if has_merges else {})
+
+
+def array_round(way: str, store: Any, arrays: dict[str, Any], merge: str) -> Callable[[], object]:
     import kvstore
 
     keys, values = list(arrays), list(arrays.values())
     if way == "LocalSteps":
-        local = kvstore.LocalSteps(store, arrays, every=1, momentum=0.5)
+        local = kvstore.LocalSteps(store, arrays, **outer_settings(merge))
 
         def train() -> None:
             for value in values:
@@ -66,7 +77,7 @@ def array_round(way: str, store: Any, arrays: dict[str, Any]) -> Callable[[], ob
     return lambda: store.pushpull(keys, values, out=values)
 
 
-def torch_round(way: str, store: Any, arrays: dict[str, Any], folder: str) -> Callable[[], object]:
+def torch_round(way: str, store: Any, arrays: dict[str, Any], folder: str, merge: str) -> Callable[[], object]:
     import torch
 
     from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
@@ -78,7 +89,7 @@ def torch_round(way: str, store: Any, arrays: dict[str, Any], folder: str) -> Ca
     model: Any = Model()
     model.weights = torch.nn.ParameterList([torch.from_numpy(array) for array in arrays.values()])
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.01)
-    local = LocalSteps(model, every=1, kvstore=store, momentum=0.5) if way == "PyTorch LocalSteps" else None
+    local = LocalSteps(model, kvstore=store, **outer_settings(merge)) if way == "PyTorch LocalSteps" else None
     if way == "DistributedOptimizer":
         named = model.named_parameters()
         optimizer = DistributedOptimizer(optimizer, named, kvstore=store, compression_params={"type": "auto"})
@@ -102,14 +113,17 @@ def peak_bytes(process: psutil.Process) -> int:
     return int(Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
 
 
-def work(way: str, millions: float, folder: str) -> None:
+def work(way: str, millions: float, folder: str, merge: str) -> None:
     """Run as one worker: one round for each byte from the benchmark, answered by a byte."""
     import kvstore
 
     with kvstore.create("dist_sync") as store, socket.socket(socket.AF_UNIX) as control:
         rng = np.random.default_rng(store.rank)
         arrays = {f"w{i}": rng.random(shape, np.float32) for i, shape in enumerate(shapes(millions))}
-        one_round = array_round(way, store, arrays) if way in ARRAYS else torch_round(way, store, arrays, folder)
+        if way in ARRAYS:
+            one_round = array_round(way, store, arrays, merge)
+        else:
+            one_round = torch_round(way, store, arrays, folder, merge)
         for _ in range(3):
             one_round()
         control.connect(f"{folder}/control")
@@ -121,12 +135,13 @@ def work(way: str, millions: float, folder: str) -> None:
 class Job:
     """A job of one checkout that is idle between calls of `run`. It ends with `stack`."""
 
-    def __init__(self, stack: ExitStack, checkout: Path, workers: int, way: str, millions: float) -> None:
+    def __init__(self, stack: ExitStack, checkout: Path, merge: str, workers: int, way: str, millions: float) -> None:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         listener.bind(f"{folder}/control")
         listener.listen(workers)
-        worker = [sys.executable, __file__, json.dumps({"way": way, "millions": millions, "folder": folder})]
+        arguments = {"way": way, "millions": millions, "folder": folder, "merge": merge}
+        worker = [sys.executable, __file__, json.dumps(arguments)]
         launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", str(workers), "-s", str(workers), "--"]
         environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
         self._log = Path(folder, "log")
@@ -171,10 +186,12 @@ class Job:
         os.close(self._ended)
 
 
-def measure(checkouts: list[Path], workers: int, way: str, millions: float, rounds: int) -> list[dict[str, float]]:
-    """Return the figures of each checkout. The jobs take turns, so that a change of the machine's speed hits all."""
+def measure(
+    checkouts: list[tuple[Path, str]], workers: int, way: str, millions: float, rounds: int
+) -> list[dict[str, float]]:
+    """Return the figures of each checkout and merge. The jobs take turns, so a change of CPU speed hits all."""
     with ExitStack() as stack:
-        jobs = [Job(stack, checkout, workers, way, millions) for checkout in checkouts]
+        jobs = [Job(stack, *checkout, workers, way, millions) for checkout in checkouts]
         for job in jobs * rounds:
             job.run(max(round(124 / millions), 1))
         return [job.figures() for job in jobs]
@@ -194,10 +211,21 @@ def copy_seconds_per_byte() -> float:
 @click.option("--rounds", default=8, show_default=True, help="At 124 million parameters; smaller models get more.")
 @click.option("--repeat", default=1, show_default=True, help="Jobs per row; the table shows medians.")
 @click.option("--against", type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path))
-def main(millions: list[float], only: list[str], workers: int, rounds: int, repeat: int, against: Path | None) -> None:
-    per_byte, checkouts = copy_seconds_per_byte(), [ROOT, against] if against else [ROOT]
+@click.option("--against-mean", is_flag=True, help="Compare with the plain mean as the merge of LocalSteps.")
+def main(
+    millions: list[float],
+    only: list[str],
+    workers: int,
+    rounds: int,
+    repeat: int,
+    against: Path | None,
+    against_mean: bool,
+) -> None:
+    per_byte, checkouts = copy_seconds_per_byte(), [(ROOT, "spectral")]
+    if against or against_mean:
+        checkouts.append((against or ROOT, "mean" if against_mean else "spectral"))
     columns = ["API", "millions", "seconds", "CPU, copies", "worker, models", "server, models"]
-    table = Table(*columns, *(["other: CPU", "worker", "server", "CPU ratio"] if against else []))
+    table = Table(*columns, *(["other: CPU", "worker", "server", "CPU ratio"] if checkouts[1:] else []))
     for way in only or ARRAYS + TORCH:
         for size in millions:
             nbytes = 4 * sum(map(math.prod, shapes(size)))
