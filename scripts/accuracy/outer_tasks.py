@@ -70,6 +70,10 @@ def _language(task: LanguageTask) -> Task:
     return Task(task.make, backward, task.held_out_loss, len(task.train), task.batch, task.rate)
 
 
+def _scratch() -> Task:
+    return _language(language_task("scratch"))
+
+
 def _lora() -> Task:
     import peft
 
@@ -96,14 +100,14 @@ def _convolutional() -> Task:
 
 
 TASKS: dict[str, Callable[[], Task]] = {
-    "scratch": lambda: _language(language_task("scratch")),
-    "scratch-sgd": lambda: replace(load_task("scratch"), optimizers=sgd, rate=0.1),
-    "scratch-muon": lambda: replace(load_task("scratch"), optimizers=muon),
+    "scratch": _scratch,
+    "scratch-sgd": lambda: replace(_scratch(), optimizers=sgd, rate=0.1),
+    "scratch-muon": lambda: replace(_scratch(), optimizers=muon),
     "fine-tune": lambda: replace(_language(language_task("fine-tune")), rate=FINE_TUNING_RATE),
     "lora": _lora,
     "distilgpt2": _distilgpt2,
     "conv": _convolutional,
-    "conv-sgd": lambda: replace(load_task("conv"), optimizers=sgd, rate=0.1),
+    "conv-sgd": lambda: replace(_convolutional(), optimizers=sgd, rate=0.1),
 }
 
 
