@@ -46,7 +46,11 @@ class Worker:
         self._parameters, self._settings, self._sharded = parameters, settings, sharded
         self._keys = keys = BindingKeys(store, succeeds=True)
         keys.claim_optimizer()
-        self._local = ArrayLocalSteps(store, self._tensors(), **settings)
+        try:
+            self._local = ArrayLocalSteps(store, self._tensors(), **settings)
+        except BaseException:  # a refused setting must not keep the next `LocalSteps` from the store
+            keys.release()
+            raise
         _KEYS.setdefault(store, set()).update(parameters.tensors)
         self._kept_states = KeptStates(keys, parameters, replicated=False)
         self._just_resumed = self._has_loaded = bool(store.joined_at)

@@ -134,3 +134,12 @@ def test_bad_pairs_are_refused() -> None:
         LocalSteps(net, kvstore=store)
     with pytest.raises(ParameterError, match=r"'topk', allowed: .* codec without error feedback"):
         LocalSteps(net, kvstore="device", compression_params={"type": "topk"}, momentum=0.9)
+
+
+def test_a_refused_setting_leaves_the_store_to_the_next_local_steps(make_job):
+    store, net = make_job(1, 1).stores[0], torch.nn.Linear(4, 4)
+    with pytest.raises(ParameterError, match="outer_merge"):
+        LocalSteps(net, 1, store, outer_merge="avg")
+    local = LocalSteps(net, 1, store)
+    local.step()
+    assert local.stats()["rounds"] == 1
