@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
@@ -297,10 +298,9 @@ def _check(config: Config, gossip: bool) -> None:
     if port not in ("", "off") and not (port.isdecimal() and int(port) < 1 << 16):
         raise refused("dashboard", "a port from 0 to 65535, or off")
     if config.proxy and not _is_proxy(config.proxy):
-        shown = config.proxy.rpartition("@")[2]  # without the password
-        raise wrong_parameter(
-            ENVIRONMENT["proxy"], "proxy", shown, "socks5://HOST:PORT or socks5://USER:PASSWORD@HOST:PORT"
-        )
+        shown = re.sub(r"^(\w+://)?.*@", r"\1***@", config.proxy, flags=re.DOTALL)  # without the password
+        allowed = "socks5://[USER:PASSWORD@]HOST:PORT, with special characters percent-encoded, such as %40 for @"
+        raise wrong_parameter("--proxy or KVSTORE_PROXY", "proxy", shown, allowed)
     if config.dead_after < 2 * config.heartbeat:
         raise refused("dead_after", f"at least twice KVSTORE_HEARTBEAT, {2 * config.heartbeat}")
 

@@ -176,6 +176,6 @@ class WorkerThread(MachineThread[WorkerMachine]):
                 self._single_connection.add(name)
                 log.warning(
                     "%s has only one connection to %s, which is slow on a long link: cannot reach its gateway at %s. "
-                    "Set KVSTORE_GATEWAY_PORT for that server to a port that is open",
+                    "Open that port, or choose an open one with KVSTORE_GATEWAY_PORT on that server",
                     member.name, name, link.problem,
                 )  # fmt: skip

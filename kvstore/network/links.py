@@ -13,6 +13,8 @@ import threading
 import time
 from dataclasses import dataclass, field
 
+from msgspec import structs
+
 from kvstore.config import Config
 from kvstore.errors import AddressError
 from kvstore.network import tcp
@@ -179,7 +181,7 @@ class Links:
     def _tunnel_status(self, endpoint: str) -> LinkStatus:
         status = self._relay().status(*split_gateway(endpoint))
         problem = status.problem and f"{endpoint.removeprefix(GATEWAY).rpartition('/')[0]}: {status.problem}"
-        return LinkStatus(status.connected, status.round_trip, status.connections, problem)
+        return structs.replace(status, problem=problem)
 
     def _move_if_far(self, link: _Link, round_trip: float) -> bool:
         if link.trial is None:

@@ -14,7 +14,13 @@ from kvstore.network import addresses
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.terms import Role
 
-_ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]+)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?")
+_ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?")
+_PRIVATE = tuple(
+    ipaddress.ip_network(network)
+    for network in (
+        "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "fc00::/7", "fe80::/10",
+    )
+)  # fmt: skip
 
 
 def split_address(text: str, option: str) -> tuple[str, int]:
@@ -26,7 +32,7 @@ def split_address(text: str, option: str) -> tuple[str, int]:
     if _numeric(text) is not None:
         return text, 0
     found = _ADDRESS.fullmatch(text)
-    if not found or not 0 < int(found["port"] or 1) < 1 << 16 or (found["ipv6"] and _numeric(found["ipv6"]) is None):
+    if not found or not 0 < int(found["port"] or 1) < 1 << 16 or _is_mistyped(found["ipv6"] or found["host"]):
         raise ConfigError(
             f"{option} {text!r} is not an address; examples: 203.0.113.7:9091, example.org:9091, [2001:db8::7]:9091"
         )
@@ -41,6 +47,11 @@ def join_address(host: str, port: int) -> str:
 def is_unspecified(host: str) -> bool:
     """Return whether `host` is 0.0.0.0 or ::, which can be listened on but not dialed."""
     return (numeric := _numeric(host)) is not None and numeric.is_unspecified
+
+
+def is_private(host: str) -> bool:
+    """Return whether `host` is an address of a LAN, a VPN or a carrier-grade NAT, which the internet does not route."""
+    return (numeric := _numeric(host)) is not None and any(numeric in network for network in _PRIVATE)
 
 
 def local_address(host: str) -> str:
@@ -105,12 +116,17 @@ class PublicAddress:
             text += f" must lead to port {self.listen_port} of this machine"
         if addresses.is_loopback(self.host):
             return f"{text}. That is a loopback address, so other machines need an ssh tunnel to it"
-        if (numeric := _numeric(self.host)) is not None and not numeric.is_global:
+        if is_private(self.host):
             return (
                 f"{text}. That is a private address. For workers outside this network or VPN, forward a public port to "
                 "this machine and pass --host PUBLIC_ADDRESS:PORT"
             )
         return text
+
+
+def _is_mistyped(host: str) -> bool:
+    """Whether it looks like a numeric address and is none. A resolver would read 203.0.113 as 203.0.0.113."""
+    return (":" in host or host.replace(".", "").isdecimal()) and _numeric(host) is None
 
 
 def _numeric(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:

@@ -62,6 +62,8 @@ class Guests:
 
     def __init__(self, dead_after: float, machine: str | None = None) -> None:
         """`dead_after`: see `silence_limit`. `machine`: the launcher's, whose workers have its first local ranks."""
+        self.interrupted: set[int] = set()
+        """The ranks whose guests were stopped by a signal, and have not been replaced."""
         self._news: list[str] = []
         self._machine = machine
         self.by_node: dict[str, Guest] = {}
@@ -97,6 +99,7 @@ class Guests:
         plan = self._plan
         assert plan is not None and guest.rank is not None
         guest.was_cut_off = False
+        self.interrupted.discard(guest.rank)
         resume = plan.env.get(ENVIRONMENT["resume"], "")
         guest.orders = Orders(
             run=next(self._runs), rank=guest.rank if guest.rank < plan.workers else None, resume=resume, text=text,
@@ -122,6 +125,9 @@ class Guests:
         if guest.silence > SILENT and guest.rank is not None:
             self._news.append(f"{guest} is back after {guest.silence:.0f} s")
         guest.silence = 0.0
+        if message.interrupted and guest.rank is not None and guest.rank not in self.interrupted:
+            self.interrupted.add(guest.rank)
+            self._news.append(f"{guest} is being stopped by Ctrl-C or a signal on its machine")
         if message.leaves:
             del self.by_node[node]
         elif guest.rank is None and guest.orders.code is None and self._plan is not None:

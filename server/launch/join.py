@@ -20,7 +20,7 @@ from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
-from kvstore.server.launch.address import join_address
+from kvstore.server.launch.address import is_private, join_address
 from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.guests import LAUNCHER_ROUTE, round_trip_text
 from kvstore.server.launch.plan import Plan, new_job
@@ -67,7 +67,7 @@ class _Join:
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
         self.heard = self.attended = time.monotonic()
-        self.has_answered = False
+        self.has_answered = self.interrupted = False
         self.told: set[str] = set()  # what users were told about the current outage
 
     def run(self) -> int:
@@ -112,7 +112,7 @@ class _Join:
         self.attended = time.monotonic()
         message = Attend(
             run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
-            round_trip=self.transport.link(LAUNCHER).round_trip,
+            round_trip=self.transport.link(LAUNCHER).round_trip, interrupted=self.interrupted,
         )  # fmt: skip
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
@@ -140,7 +140,12 @@ class _Join:
 
         A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
         """
-        cause, silence = self.transport.link(LAUNCHER).problem, time.monotonic() - self.heard
+        link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.heard
+        cause = link.problem and link.problem + self._address_hint
+        if link.is_rejected and not self._runs and self._worker_code != 0:
+            raise JoinError(
+                f"cannot reach the launcher at {link.problem}. Ask for the `join` command of its current run"
+            )
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
         limit = "" if self._runs else f" for up to {self._timeout:g} s"
         text = f"cannot reach the launcher at {problem}; retrying{limit}"
@@ -154,6 +159,16 @@ class _Join:
         raise JoinError(f"giving up after {self._timeout:g} s: cannot reach the launcher at {problem}")
 
     @property
+    def _address_hint(self) -> str:
+        if self.config.proxy:
+            return ""
+        if is_loopback(self.config.root_uri):
+            return " (if this is the end of an ssh tunnel, check that the tunnel is up)"
+        if is_private(self.config.root_uri) and not self.has_answered:
+            return " (this address is private: from another network, pass the public one as --address)"
+        return ""
+
+    @property
     def _timeout(self) -> float:
         """Seconds to wait for a silent launcher. It is long if the launcher may still restart the worker."""
         config = self.config
@@ -164,6 +179,8 @@ class _Join:
 
     def _stop(self, number: int) -> int:
         """Pass a signal on, and give the worker time to save, until another signal comes."""
+        self.interrupted = True
+        self._attend()  # before the worker's end makes the launcher look for a cause
         self._signal(number)
         deadline = time.monotonic() + self.config.timeout
         while self._runs and not self.signals and time.monotonic() < deadline:

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -217,6 +217,9 @@ class Supervision:
         self.lost_servers = [Process(process.role, process.rank) for process in lost if process.role is Role.SERVER]
         if not self.cut_short:
             self.lost_workers = {process.rank: process.host for process in lost if process.role is Role.WORKER}
+
+    def note_interrupted(self, ranks: Iterable[int]) -> None:
+        self._causes |= dict.fromkeys(ranks, "was stopped on its machine")
 
     @property
     def losses(self) -> str:

@@ -113,6 +113,7 @@ def supervise(
             if gateway is not None:
                 say = partial(_say, sinks[1])
                 gateway.reception.end(*farewell, hurries=lambda: bool(caught) or supervision.interrupted, say=say)
+                supervision.note_interrupted(gateway.reception.guests.interrupted)
                 if supervision.losses:
                     say(supervision.losses)
 

@@ -72,9 +72,9 @@ def parse_bandwidth(text: str, option: str = "--bandwidth") -> float:
     try:
         rate = float(read_rate(text))
     except ValueError as error:
-        raise wrong_parameter(option, "bandwidth", text, str(error)) from None
+        raise wrong_parameter(option, option.removeprefix("--"), text, str(error)) from None
     if not 0 < rate < np.inf:
-        raise wrong_parameter(option, "bandwidth", text, "a rate above 0, such as 1gbit")
+        raise wrong_parameter(option, option.removeprefix("--"), text, "a rate above 0, such as 1gbit")
     return rate
 
 

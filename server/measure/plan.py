@@ -313,5 +313,7 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
             f"One TCP connection carries only {job.throughput(1) * 8 / 1e6:.3g} Mbit/s on this link, with Linux's "
             "default settings. DistributedDataParallel and PowerSGD send over one."
         )
+    if job.loss > 0.05:
+        console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
     console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
     console().print(verdict(found, job))

@@ -107,7 +107,7 @@ def check_job(config: Config, timeout: float = 5.0) -> list[Finding]:
     calls = [partial(_check_process, process, job, deadline, config) for process in job.processes]
     results = zip(job.processes, within(end - time.monotonic(), calls), strict=True)
     findings = [_finding(process.role, process.rank, result) for process, result in results]
-    findings = sorted([*findings, *_missing(job)], key=lambda finding: (finding.role, finding.rank))
+    findings = sorted([*findings, *_missing(job, config)], key=lambda finding: (finding.role, finding.rank))
     return [Finding(Role.SCHEDULER, 0, True, f"reachable; job {job.job!r}"), *findings]
 
 
@@ -211,10 +211,12 @@ def _check_process(process: ProcessStatus, job: Status, deadline: float, config:
     return f"{process.state}: {where}"
 
 
-def _missing(job: Status) -> list[Finding]:
+def _missing(job: Status, config: Config) -> list[Finding]:
     known = {(process.role, process.rank) for process in job.processes}
     expected = [(Role.SERVER, rank) for rank in range(job.num_servers)]
     expected += [(Role.WORKER, rank) for rank in range(job.num_workers)]
     hint = f"is it running, and does it have the same {ENVIRONMENT['root_uri']} and {ENVIRONMENT['root_port']}?"
+    if config.gateway:
+        hint = "has its `gradkv join` command been run, and has its program created the store?"
     text = "has not registered with the scheduler"
     return [Finding(role, rank, False, text, hint) for role, rank in expected if (role, rank) not in known]

@@ -148,13 +148,15 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
 
 class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
     """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
-    once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds."""
+    once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds.
+    `interrupted`: a signal is stopping the sender."""
 
     run: Count = 0
     code: int | None = None
     leaves: bool = False
     machine: str = ""
     round_trip: float = 0.0
+    interrupted: bool = False
 
 
 class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):

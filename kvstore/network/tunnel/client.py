@@ -20,12 +20,16 @@ _EXIT = 2.0
 
 
 class LinkStatus(msgspec.Struct, frozen=True):
-    """The state of a link, for people. `round_trip` is in seconds; `problem` says why it is not `connected`."""
+    """The state of a link, for people. `round_trip` is in seconds, 0 until it is known.
+
+    `problem` says why the link is not `connected`. `is_rejected`: the peer has another secret or version.
+    """
 
     connected: bool = False
     round_trip: float = 0.0
     connections: int = 0
     problem: str = ""
+    is_rejected: bool = False
 
 
 class Settings(msgspec.Struct, tag=True):

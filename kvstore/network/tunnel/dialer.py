@@ -28,6 +28,7 @@ REFUSALS = {
     Verdict.NO_ROUTE: "the gateway is up, but this process of the job is not running",
     Verdict.UNKNOWN_STREAM: "the connection was closed",
 }
+_REJECTIONS = (REFUSALS[Verdict.WRONG_VERSION], REFUSALS[Verdict.WRONG_SECRET])
 
 
 class Dialer:
@@ -69,8 +70,13 @@ class Dialer:
             self._connected_at, self._problem = now, ""
             return LinkStatus(True, stream.sender.link.round_trip, len(stream.connections))
         if not self._problem and now - self._connected_at > _NO_RESPONSE:
-            self._problem = likely_cause(TimeoutError())
-        return LinkStatus(problem=self._problem)
+            self._problem = self._cause(TimeoutError())
+        round_trip = stream.sender.link.round_trip if self._was_accepted else 0.0
+        return LinkStatus(False, round_trip, 0, self._problem, self._problem in _REJECTIONS)
+
+    def _cause(self, error: OSError) -> str:
+        is_outage = self._was_accepted and isinstance(error, TimeoutError)
+        return "no response: the link or the machine is down" if is_outage else likely_cause(error)
 
     async def _attempt(self) -> None:
         connection, resumes = None, self._was_accepted
@@ -87,7 +93,7 @@ class Dialer:
             if resumes and verdict is not None:  # the other end of the stream is gone for good
                 self._pump.close()
         except OSError as error:
-            self._problem = likely_cause(error)
+            self._problem = self._cause(error)
         finally:
             if connection is not None:
                 connection.close()
@@ -115,4 +121,6 @@ class Dialer:
         except ProxyConnectionError as error:
             raise OSError(f"{name} is unreachable: check that it is running") from error
         except ProxyError as error:
-            raise OSError(f"{name} did not connect to this address: {error}") from error
+            raise OSError(
+                f"{name} did not connect to this address: {error}. Check its USER:PASSWORD@, if it needs one"
+            ) from error

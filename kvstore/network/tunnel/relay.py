@@ -33,6 +33,7 @@ class Relay:
     def __init__(self, control: socket.socket, settings: Settings) -> None:
         self._control, self._settings = control, settings
         self._pumps: weakref.WeakSet[Pump] = weakref.WeakSet()
+        self._forwarded: weakref.WeakSet[Pump] = weakref.WeakSet()
         self._gateway = Gateway(settings.secret, self._new_pump)
         self._latest: dict[tuple[Address, str], Pump] = {}
         self._reported: dict[tuple[Address, str], LinkStatus] = {}
@@ -45,11 +46,18 @@ class Relay:
             await asyncio.wait([self._flush], timeout=_POLL)
         patience, start = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH, time.monotonic()
         await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
-        while any(time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()):
+        while any(
+            time.monotonic() < max(start, pump.stream.sender.progressed_at) + patience for pump in self._unflushed()
+        ):
             await asyncio.sleep(_POLL / 10)
 
     def _unflushed(self) -> list[Pump]:
-        return [pump for pump in self._pumps if not pump.is_flushed]
+        """ZeroMQ dials again when a peer has exited. It has written only its greeting to a stream that never worked."""
+        return [
+            pump
+            for pump in self._pumps
+            if not pump.is_flushed and (pump not in self._forwarded or pump.stream.sender.progressed_at)
+        ]
 
     def _read_command(self) -> None:
         data, descriptors, _, _ = socket.recv_fds(self._control, MAX_COMMAND, 1)
@@ -61,8 +69,10 @@ class Relay:
                 self._gateway.routes.pop(name, None)
                 if target := attached or address:
                     self._gateway.routes[name] = target
-            case Dial(gateway, name, listens) if attached:
-                spawn((self._forward if listens else self._dial)(attached, gateway, name))
+            case Dial(gateway, name, listens=True) if attached:
+                spawn(self._forward(attached, gateway, name))
+            case Dial(gateway, name) if attached:
+                spawn(self._dial(self._new_pump(attached), gateway, name))
             case Close(flush):
                 self._flush.set_result(flush)
 
@@ -73,11 +83,13 @@ class Relay:
 
     async def _forward(self, listener: socket.socket, gateway: Address, name: str) -> None:
         async for local in accepted(listener):
-            spawn(self._dial(local, gateway, name))
+            pump = self._new_pump(local)
+            self._forwarded.add(pump)
+            spawn(self._dial(pump, gateway, name))
 
-    async def _dial(self, local: socket.socket, gateway: Address, name: str) -> None:
+    async def _dial(self, pump: Pump, gateway: Address, name: str) -> None:
         key = gateway, name
-        pump = self._latest[key] = self._new_pump(local)
+        self._latest[key] = pump
 
         def report(status: LinkStatus) -> None:
             if self._latest[key] is pump and self._reported.get(key) != status:

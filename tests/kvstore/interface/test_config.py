@@ -154,3 +154,13 @@ def test_unknown_levels_are_refused() -> None:
     assert checked_level("Debug") == "DEBUG"
     with pytest.raises(ParameterError, match=r"KVSTORE_LOG.* is 'loud', allowed: debug, info"):
         checked_level("loud")
+
+
+@pytest.mark.parametrize(
+    "proxy", ["socks5://bob:hidden/word@host:1080", "http://bob:hidden@host:80", "bob:hidden@host"]
+)
+def test_a_malformed_proxy_is_refused_without_showing_its_password(proxy: str) -> None:
+    with pytest.raises(ParameterError, match=r"\*\*\*@host.*percent-encoded") as raised:
+        read_config(JOB, proxy=proxy)
+    assert "hidden" not in str(raised.value)
+    assert "hidden" not in repr(read_config(JOB, proxy="socks5://bob:hidden@host:1080"))

@@ -137,7 +137,7 @@ def test_an_outage_costs_only_time(commands, port, relay, kind, step):
             joined.expect(f"cannot reach the launcher at 127.0.0.1:{relay.port}: .+; retrying")
             launcher.expect(f"worker 1 on {HOST} has not responded for 5 s")
             relay.outage = ""
-    assert "reconnected to the launcher" in joined.finish()
+    assert re.search(r"reconnected to the launcher at \S+ round trip (?!0\.0 ms)", joined.finish())
     assert "sum [22.]" in launcher.finish() and "is back after" in launcher.printed and "lost" not in launcher.printed
 
 
@@ -148,6 +148,16 @@ def test_launch_ends_by_naming_the_worker_that_it_lost(commands, port, relay):
     relay.outage = "reset"
     assert "sum [2.]" in launcher.finish()
     assert re.search(f"the job lost worker 1 on {HOST}, which stopped responding$", launcher.printed)
+
+
+def test_launch_says_that_a_worker_was_interrupted_on_its_machine(commands, port):
+    launcher, token = commands.launch(f"--host 127.0.0.1:{port} --min-workers 1", PAUSES)
+    joined = commands.join("", token, PAUSES)
+    joined.expect(r"sum \[11\.\]")
+    joined.process.send_signal(signal.SIGINT)
+    joined.finish(130)
+    launcher.expect(f"worker 1 on {HOST} is being stopped by Ctrl-C")
+    assert re.search(f"the job lost worker 1 on {HOST}, which was stopped on its machine$", launcher.finish())
 
 
 def test_join_names_the_address_and_the_cause_and_keeps_dialing(commands, port):
@@ -163,10 +173,9 @@ def test_a_wrong_secret_is_refused(commands):
     launcher, token = commands.launch("--host 127.0.0.1", SUMS)
     stale = write_token({**read_token(token), "KVSTORE_SECRET": "that of an earlier launch"})
     joined = commands.join("", stale, SUMS)
-    joined.expect("cannot reach the launcher at .*different secret")
-    for command in (joined, launcher):
-        command.process.send_signal(signal.SIGINT)
-    assert "starting worker" not in joined.finish(130) and "has joined" not in launcher.finish(130)
+    joined.expect("cannot reach the launcher at .*different secret.*Ask for the `join` command")
+    launcher.process.send_signal(signal.SIGINT)
+    assert "starting worker" not in joined.finish(1) and "has joined" not in launcher.finish(130)
 
 
 def test_join_gives_up_after_the_timeout(commands, port):

@@ -22,7 +22,24 @@ def test_addresses(text, expected):
     assert split_address(text, "--host") == expected
 
 
-@pytest.mark.parametrize("text", ["", ":80", "a:", "a:0", "a:65536", "a:http", "tcp://a:80", "a b", "[a]:80", "a:1:2"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        ":80",
+        "a:",
+        "a:0",
+        "a:65536",
+        "a:http",
+        "tcp://a:80",
+        "a b",
+        "[a]:80",
+        "a:1:2",
+        "1.2.3.777:80",
+        "1.2.3",
+        "[::x]:80",
+    ],
+)
 def test_what_is_no_address(text):
     with pytest.raises(ConfigError, match=r"^--host '.*' is not an address; examples: "):
         split_address(text, "--host")
@@ -56,6 +73,7 @@ def test_what_cannot_be_listened_on():
         (PublicAddress("example.org", 0, "10.0.0.2", 80), "example.org:80 must lead to port 80 of this machine", ""),
         (PublicAddress("1.2.3.4", 0, "1.2.3.4", 80), "1.2.3.4:80", ""),
         (PublicAddress("1.2.3.4", 40122, "", 80), "1.2.3.4:40122 must lead to port 80 of this machine", ""),
+        (PublicAddress("203.0.113.7", 0, "203.0.113.7", 80), "203.0.113.7:80", ""),
         (PublicAddress("192.168.1.2", 0, "192.168.1.2", 80), "192.168.1.2:80", "private"),
         (PublicAddress("100.64.0.9", 0, "100.64.0.9", 80), "100.64.0.9:80", "private"),
         (PublicAddress("::1", 80, "::1", 80), "[::1]:80", "loopback"),

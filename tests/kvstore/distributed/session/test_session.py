@@ -368,3 +368,12 @@ def test_time_in_which_pushes_are_on_their_way() -> None:
     harness.submit("pull", pull("a", 1))
     harness.tick(10.0)
     assert harness.session.push_seconds == 3.0
+
+
+def test_a_timeout_names_the_address_of_an_unreachable_server_and_an_outage_is_news_once() -> None:
+    harness, problem = Harness(), "10.0.0.2:4711: connection refused"
+    harness.submit("push", push("w", 1), deadline=5.0)
+    news = [harness.session.note_link("server-0", text) for text in (problem, problem, "", problem)]
+    assert news == [True, False, False, True]
+    harness.tick(6.0)
+    assert f"cannot reach server-0 at {problem}" in str(harness.error("push"))
