@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from kvstore import __version__
 from kvstore.network.messages import Status
 from kvstore.server.observe.history import History
 from kvstore.server.observe.metrics import metrics_text
@@ -34,7 +35,7 @@ def read(text: bytes) -> dict[tuple[str, ...], float]:
 def test_metrics_of_a_job() -> None:
     values = read(metrics_text(history()))
     expected = {
-        ("gradkv_build_info", "0.1.0"): 1, ("gradkv_rounds_total",): 120, ("gradkv_round_contributors",): 3,
+        ("gradkv_build_info", __version__): 1, ("gradkv_rounds_total",): 120, ("gradkv_round_contributors",): 3,
         ("gradkv_round_seconds_bucket", "0.3"): 0, ("gradkv_round_seconds_bucket", "1.0"): 118,
         ("gradkv_round_seconds_count",): 118, ("gradkv_round_seconds_sum",): 59,
         ("gradkv_push_bytes_total", "eden", "2"): 120e6, ("gradkv_pull_bytes_total", "2"): 240e6,
