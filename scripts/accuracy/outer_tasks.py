@@ -107,7 +107,6 @@ TASKS: dict[str, Callable[[], Task]] = {
     "lora": _lora,
     "distilgpt2": _distilgpt2,
     "conv": _convolutional,
-    "conv-sgd": lambda: replace(_convolutional(), optimizers=sgd, rate=0.1),
 }
 
 
