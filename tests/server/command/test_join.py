@@ -65,7 +65,7 @@ def test_the_command_gets_the_settings_of_the_job(source: str, ran: Ran) -> None
         ((TOKEN, "--"), "no command to run"),
         ((TOKEN, "no-such-program"), "cannot run 'no-such-program': not found"),
         (("--address", "a:b", TOKEN, "true"), "--address 'a:b' is not an address"),
-        (("--proxy", "http://127.0.0.1:1", TOKEN, "true"), "socks5://HOST:PORT"),
+        (("--proxy", "http://127.0.0.1:1", TOKEN, "true"), "HOST:PORT, with special characters"),
         ((TOKEN, "--proxy", "socks5://127.0.0.1:1", "--", "true"), "options go before the token"),
     ],
 )
