@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -19,10 +19,10 @@ class Calls:
     def __init__(self, worker: Any) -> None:
         self._worker = worker
 
-    def run_in_waves(self, what: str, requests: Iterable[Any]) -> list[Any]:
+    def in_waves(self, what: str, requests: Iterable[Any]) -> Iterator[Any]:
         sent = list(requests)
         self._worker.cluster.wait([self._worker.submit(what, sent)])
-        return [request.answer for request in sent]
+        yield from (request.answer for request in sent)
 
 
 def half_a_round(make_cluster: MakeCluster, **settings: Any) -> Any:
