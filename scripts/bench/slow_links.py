@@ -24,6 +24,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -168,6 +169,8 @@ def job(network: Network, commands: Sequence[list[str]], servers: bool = True) -
 def run(name: str, rate: float, options: dict[str, Any]) -> list[dict[str, Any]]:
     """Run one system over a network of its own; what each worker found."""
     link = Link(rtt=options.get("latency", 0) / 1000, congestion=options.get("congestion"))
+    if link.rtt and SYSTEMS[name].servers:  # a tunnel that has seen an unlimited link needs seconds to adapt
+        link = replace(link, up=rate, down=rate)
     network = Network(f"slow{os.getpid()}", options["workers"], link)
     program = [sys.executable, __file__, "worker", name, json.dumps(options)]
     commands = [[*program, str(rank)] for rank in range(options["workers"])]
