@@ -16,6 +16,7 @@ import secrets
 import shutil
 import socket as stdlib_socket
 import tempfile
+import time
 from collections.abc import Sequence
 
 import zmq
@@ -175,6 +176,14 @@ class ZmqTransport:
         """Return the messages that have arrived; payload frames are read-only views of ZeroMQ's own buffers."""
         self._check_usable()
         arrived: list[tuple[str, list[Frame]]] = []
+        deadline = time.monotonic() + timeout
+        while self._poll(timeout, arrived) and not (arrived or self._broken):
+            if (timeout := deadline - time.monotonic()) <= 0:
+                break
+        return arrived
+
+    def _poll(self, timeout: float, arrived: list[tuple[str, list[Frame]]]) -> bool:
+        """Handle one batch of events. Return whether there were any and none was a wake: then waiting may go on."""
         events = self._poller.poll(math.ceil(timeout * 1000))
         if self._visitors is not None:
             for node in self._visitors.inspect(all_read=all(ready is not self._router for ready, _ in events)):
@@ -194,7 +203,7 @@ class ZmqTransport:
             else:
                 self._drain(ready, arrived)
         self._broken += self._links.inspect()
-        return arrived
+        return bool(events) and all(ready != self._wake_fd for ready, _ in events)
 
     def wake(self) -> None:
         """Make a waiting or the next `receive` return at once. For signal handlers too."""

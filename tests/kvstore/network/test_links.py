@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+import threading
 import time
 
 import pytest
@@ -112,6 +113,16 @@ def test_an_unreachable_peer_is_described_with_address_and_cause(stack, monkeypa
     pair.worker.connect("s", f"tcp://{address}")
     pair.until(lambda: pair.worker.link("s").problem)
     assert pair.worker.link("s").problem.startswith(f"{address}: {cause}")
+
+
+def test_connection_events_and_heartbeats_do_not_end_the_wait_for_a_message(stack):
+    pair = Pair(stack)
+    pair.worker.connect("s", pair.endpoint)
+    timer = threading.Timer(0.5, pair.worker.send, ("s", [b"late"]))
+    timer.start()
+    arrived = pair.server.receive(PATIENCE)
+    timer.join()
+    assert arrived == [(pair.worker.node, [b"late"])]
 
 
 def test_a_gateway_port_that_is_in_use_is_named(stack):

@@ -325,6 +325,7 @@ def test_a_forked_child_can_neither_use_nor_disturb_the_transport(make: Make) ->
     path = Path(server.bind("ipc://*").removeprefix("ipc://"))
     worker.send("server-0", [b"before"])
     collect(server, 1)
+    gc.collect()  # the child must not finalize the garbage of earlier tests, whose threads it lacks
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # newer Pythons warn of fork beside threads
         process = os.fork()
