@@ -141,7 +141,7 @@ class Resumption:
         state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
         if not self._has_pushed:
             self._restored.append((key, state))
-        # The servers have the value. It travels again only with arrays that are set together with it.
+        # The servers have the value. It is sent again only with arrays that are set together with it.
         return state if arrays.keys() == {VALUE, *state} else arrays
 
     def _write(self, keys: Sequence[DistKey], arrays: Iterable[Arrays]) -> None:
