@@ -71,3 +71,16 @@ def test_a_number_that_now_belongs_to_another_file_leaves_nothing_open() -> None
     os.close(writer)
     assert os.read(reader, 1) == b"", "the pipe has another writer"
     os.close(reader)
+
+
+def test_a_connection_to_a_far_machine_asks_for_bbr(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp, "NEAR", 0.0)
+    monkeypatch.setattr(tcp, "FAR", 0.0)
+    congestion = socket.IPPROTO_TCP, socket.TCP_CONGESTION
+    with socket.create_server((OTHER_HOST, 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        with contextlib.suppress(OSError):
+            connection.setsockopt(*congestion, b"bbr")
+        is_allowed = tcp.uses_bbr(connection)
+        connection.setsockopt(*congestion, b"reno")
+        tcp.tune(connection.fileno())
+        assert connection.getsockopt(*congestion, 16).rstrip(b"\0") == (b"bbr" if is_allowed else b"reno")

@@ -436,3 +436,16 @@ def test_one_rank_sets_a_value_and_momentum_goes_on(make_job: MakeJob) -> None:
     assert first.pull("a")[0] == 7.0
     first.set_value("b", [1, 2, 3])
     assert first.pull("b").tolist() == [1, 2, 3], "Python's numbers take the key's type, as on local stores"
+
+
+def test_reading_many_keys_keeps_two_waves_in_flight(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Waiting for each key or wave would leave a long link idle for a round trip each time."""
+    monkeypatch.setattr("kvstore.distributed.calls.WAVE", 4)
+    store = make_job(1, 1).stores[0]
+    store.init({number: np.ones(4, np.float32) for number in range(12)})
+    events, start, wait = [], store._calls.start, store._calls.wait
+    monkeypatch.setattr(store._calls, "start", lambda what, parts: (events.append(len(parts)), start(what, parts))[1])
+    monkeypatch.setattr(store._calls, "wait", lambda handle: (events.append("wait"), wait(handle))[1])
+    assert len(from_servers(store, values=True).arrays) == 12
+    monkeypatch.undo()
+    assert events == [4, 4, "wait", 4, "wait", "wait"]
