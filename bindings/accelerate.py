@@ -38,7 +38,7 @@ from kvstore.config import read_config
 from kvstore.errors import ConfigError
 from kvstore.launchers.process_group import Meeting
 from kvstore.launchers.startup import start_timeout
-from kvstore.optimizer.outer import sync_interval
+from kvstore.local_steps.outer import sync_interval
 
 __all__ = ["LocalStepsHandle", "compress_gradients", "use_local_steps"]
 

@@ -31,7 +31,7 @@ from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.optimizer.outer import sync_interval
+from kvstore.local_steps.outer import sync_interval
 
 try:
     from transformers import TrainerCallback

@@ -57,7 +57,7 @@ def broadcast(kv: KVStore, tree: Any, name: str = "") -> Any:
         KVStoreError: as in `KVStore.broadcast`.
     """
     keys, leaves, form = _flatten(kv, tree, f"broadcast/{name}")
-    return form.unflatten(kv._synchronize(keys, leaves, in_place=False) if keys else [])
+    return form.unflatten(kv.sync_initial_values(keys, leaves, in_place=False) if keys else [])
 
 
 def average(kv: KVStore, tree: Any, name: str = "") -> Any:
@@ -68,8 +68,8 @@ def average(kv: KVStore, tree: Any, name: str = "") -> Any:
     keys, leaves, form = _flatten(kv, tree, f"average/{name}")
     known = _KEYS.setdefault(kv, set())
     if new := {key: jnp.zeros_like(leaf) for key, leaf in zip(keys, leaves, strict=True) if key not in known}:
-        kv._extrapolate(*new)  # if workers are lost, servers scale these sums up to `num_workers`
-        kv._synchronize(list(new), list(new.values()), in_place=False)
+        kv.mark_averaged(*new)  # if workers are lost, servers scale these sums up to `num_workers`
+        kv.sync_initial_values(list(new), list(new.values()), in_place=False)
         known.update(new)
     sums = kv.pushpull(keys, leaves) if keys else []
     divisor = 1 if kv.average else kv.num_workers

@@ -57,14 +57,14 @@ class KVStore(BaseStore):
     _extrapolated: frozenset[Key] = frozenset()
     _user_state: Mapping[str, int | float | str] = MappingProxyType({})
 
-    def _restore_optimizer_settings(self) -> None:
+    def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by those of the snapshot."""
 
-    def _lend_copy(self, key: Key) -> Any:
+    def borrow_pulled_copy(self, key: Key) -> Any:
         """After `broadcast`, return the flat copy that compressed pulls build on, if any; see `HeldCopy.lend`."""
         return None
 
-    def _extrapolate(self, *keys: Key) -> None:
+    def mark_averaged(self, *keys: Key) -> None:
         """Mark keys whose sums a binding divides by `num_workers`. The binding calls this before their `init`.
 
         Only servers know who took part in a round. Where workers are missing, they scale these sums up to all workers.
@@ -179,7 +179,7 @@ class KVStore(BaseStore):
         result are as in `init` and `pull`.
         """
 
-    def _synchronize(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
+    def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         """`broadcast` for a binding that does not pull these values again. Returns rank 0's, in `values` if `in_place`.
 
         A value that all ranks share need not be sent: the store may hold zeros in its place.

@@ -51,8 +51,9 @@ LAYERS = (
     ("base",),
     ("store",),
     ("optimizer",),
-    ("checkpoint",),
+    ("checkpoint", "local_steps"),
     ("local", "distributed", "gossip", "launchers"),
+    ("factory",),
     ("__init__",),
     ("server", "bindings"),
 )

@@ -21,9 +21,9 @@ from torch import nn
 from kvstore import joined, store_name
 from kvstore.bindings.frameworks.compressor import Compressor, sharding_of
 from kvstore.bindings.frameworks.reuse import open_local_steps
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.parameters import Source
-from kvstore.bindings.torch.states import Tensors
 from kvstore.checkpoint.format import replaced
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, ParameterError, nearest_first
 
@@ -107,7 +107,7 @@ def _hook_file(directory: Path, number: int, rank: int) -> Path:
 class _TrainedOnly(LocalSteps):
     """Leaves the frozen base model alone at the start: every worker has loaded it."""
 
-    def _share_fixed(self, model: Source) -> None:
+    def _share_frozen(self, model: Source) -> None:
         pass
 
 
@@ -148,11 +148,11 @@ def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
         log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
-class ReplicaState(Tensors):
+class ReplicaState(NamedTensors):
     """The optimizers, schedulers and gradient scaler of one replica, as one holder for `LocalSteps.save_checkpoint`.
 
     They are serialized as the frameworks do it, so that every optimizer that they can save works here too.
-    As `Tensors`, they are saved once for the replica, not by each of its processes.
+    As `NamedTensors`, they are saved once for the replica, not by each of its processes.
     """
 
     def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:

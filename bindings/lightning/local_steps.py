@@ -14,7 +14,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.optimizer.outer import sync_interval
+from kvstore.local_steps.outer import sync_interval
 from kvstore.optimizer.rules import Merge
 
 log = logging.getLogger("kvstore")

@@ -23,12 +23,12 @@ except ModuleNotFoundError as error:
         "kvstore.bindings.torch requires PyTorch: run pip install '.[torch]' in a clone of the repository", name="torch"
     ) from error
 
+from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.module import Module
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.sparse.embedding import ServerEmbedding, ServerEmbeddingBag
-from kvstore.bindings.torch.states import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.trainer import Trainer
 
 __all__ = [

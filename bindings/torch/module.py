@@ -75,7 +75,7 @@ class Module:
         if not isinstance(epochs, int) or epochs < 1:
             raise refused("epochs", repr(epochs), "an integer >= 1")
         if self.trainer.optimizer is not None:
-            self.kvstore._extrapolate(_SAMPLES)  # if workers are lost, servers scale this sum up like the gradients
+            self.kvstore.mark_averaged(_SAMPLES)  # if workers are lost, servers scale this sum up like the gradients
             self.kvstore.broadcast(_SAMPLES, np.zeros((), np.int64))
         steps = len(loader) if isinstance(loader, Sized) else None
         console = Console(quiet=self.kvstore.rank != 0, highlight=False, markup=False, soft_wrap=True)

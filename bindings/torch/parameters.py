@@ -27,14 +27,14 @@ class Change:
     replaced: dict[str, Tensor]
     """The earlier tensors of names that now stand for other ones of the same shape and dtype."""
     removed: dict[str, Tensor]
-    fixed: dict[str, Tensor]
+    frozen: dict[str, Tensor]
     """New frozen parameters and buffers that came with the change, such as the mask of a pruned layer."""
 
 
 class Parameters:
     """A model's tensors by name. Shared (tied) tensors count once, under their first name.
 
-    `tensors` holds those that are trained; `fixed` holds those that need no gradient, and a module's buffers. A
+    `tensors` holds those that are trained; `frozen` holds those that need no gradient, and a module's buffers. A
     parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step. One that is frozen
     later stays in `tensors`.
     """
@@ -42,7 +42,7 @@ class Parameters:
     def __init__(self, source: Source) -> None:
         """Raise ParameterError: nothing to train, a name that occurs twice, or something that is no tensor."""
         self.tensors: dict[str, Tensor] = {}
-        self.fixed: dict[str, Tensor] = {}
+        self.frozen: dict[str, Tensor] = {}
         self.names: dict[int, str] = {}
         """The names of `tensors` by their `id`."""
         self.sparse: set[str] = set()
@@ -61,16 +61,16 @@ class Parameters:
         source = self.source if source is None else source
         source = list(source) if isinstance(source, Iterator) else source
         tensors: dict[str, Tensor] = {}
-        fixed: dict[str, Tensor] = {}
+        frozen: dict[str, Tensor] = {}
         seen: set[int] = set()
         for name, tensor in named_tensors(source):
             if id(tensor) in seen:
                 continue
-            if name in tensors or name in fixed:
+            if name in tensors or name in frozen:
                 raise refused(name, "a name that occurs twice", "distinct names")
             seen.add(id(tensor))
             starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
-            (tensors if starts or self.tensors.get(name) is tensor else fixed)[name] = tensor
+            (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
         if not tensors:
             raise refused("params", "no tensor that requires a gradient", "at least one")
         forms = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
@@ -80,19 +80,19 @@ class Parameters:
             defined=defined,
             replaced={name: old for name, old in gone.items() if name in tensors and name not in defined},
             removed={name: old for name, old in gone.items() if name not in tensors or name in defined},
-            fixed={name: tensor for name, tensor in fixed.items() if name not in self.fixed},
+            frozen={name: tensor for name, tensor in frozen.items() if name not in self.frozen},
         )
         self._former.update((old, True) for old in gone.values())
         self.source: Source = source
         self.tensors, self._forms = tensors, forms
         self.names = {id(tensor): name for name, tensor in tensors.items()}
-        self.fixed.clear()  # others hold this mapping
-        self.fixed.update(fixed)
+        self.frozen.clear()  # others hold this mapping
+        self.frozen.update(frozen)
         return change if defined or gone else None
 
     def count_as_trained(self, names: Iterable[str]) -> None:
         """Make the next `refresh` treat these frozen parameters as if they had been frozen later."""
-        self.tensors = self.tensors | {name: self.fixed[name] for name in names if name in self.fixed}
+        self.tensors = self.tensors | {name: self.frozen[name] for name in names if name in self.frozen}
 
     def fits(self, name: str) -> bool:
         """Whether a trained tensor has the shape and dtype that it had at the last `refresh`."""
@@ -142,7 +142,7 @@ class Parameters:
 
     def check_fixed(self) -> None:
         """Refuse a parameter that was unfrozen later: its gradient is not exchanged, so the ranks would diverge."""
-        for name, tensor in self.fixed.items():
+        for name, tensor in self.frozen.items():
             if tensor.requires_grad and tensor.is_leaf:
                 raise ConfigError(
                     f"parameter {name!r} did not require a gradient when its binding was created, so its gradient is "

@@ -68,7 +68,7 @@ class StoredWeights:
     def __init__(self, keys: BindingKeys, parameters: Parameters) -> None:
         self._keys, self._parameters = keys, parameters
         self._edits = Edits(parameters, resumed=bool(keys.store.joined_at))
-        self._frozen_edits = FrozenEdits(parameters.fixed)
+        self._frozen_edits = FrozenEdits(parameters.frozen)
         self._versions = parameters.versions()
         self._steps = 0
         self._warned = False
@@ -111,7 +111,7 @@ class StoredWeights:
         if not self._warned:
             self._warn_of_dropped([name for name in gradients if name in jumped], before, loaded)
         if self._steps % WINDOW == 0 and not store.type.endswith("_async"):
-            frozen = self._frozen_edits.changed(self._parameters.fixed)
+            frozen = self._frozen_edits.changed(self._parameters.frozen)
             reconcile(store, frozen)
             self._frozen_edits.accept(frozen)
         self._steps += 1

@@ -122,7 +122,7 @@ class BindingKeys:
             )
         for name in tensors:
             self._row_keys.pop(name, None)
-        self.store._extrapolate(*map(self._key, tensors))  # servers make up for lost workers' share
+        self.store.mark_averaged(*map(self._key, tensors))  # servers make up for lost workers' share
         if not self._sharing.updates:
             tables = {name: tensor for name, tensor in tensors.items() if name in sparse}
             broadcast_tensors(self.store, {name: t for name, t in tensors.items() if name not in tables}, self.prefix)
@@ -139,7 +139,7 @@ class BindingKeys:
             count = self._definitions[name]  # a parameter that has changed its shape needs a new key
             key = self._row_keys[name] = f"rows/{self.prefix}{name}" + (f"#{count}" if count else "")
             self._definitions[name] += 1
-            self.store._extrapolate(key)
+            self.store.mark_averaged(key)
             self.store.init(
                 key, SeededTable(table.shape, "zeros", like=torch.empty(0, dtype=table.dtype, device="cpu"))
             )
@@ -281,4 +281,4 @@ def broadcast_tensors(store: KVStore, tensors: Mapping[str, Tensor], prefix: str
     Sparse tensors, such as a graph's adjacency matrix, are left alone.
     """
     if values := {prefix + name: as_stored(tensor) for name, tensor in tensors.items() if has_elements(tensor)}:
-        store._synchronize(list(values), list(values.values()), in_place=True)
+        store.sync_initial_values(list(values), list(values.values()), in_place=True)

@@ -9,12 +9,13 @@ from typing import Annotated, Any, TypeAlias, cast
 from msgspec import Meta
 
 import torch
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState
+from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
 from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
-from kvstore.bindings.torch.states import KeptStates, load_states, save_states
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
@@ -76,7 +77,7 @@ class Trainer:
         if not isinstance(optimizer_params, Mapping | None):
             raise refused("optimizer_params", repr(optimizer_params), "a mapping such as {'lr': 0.1}")
         self._parameters = Parameters(params)
-        named = {**self._parameters.tensors, **self._parameters.fixed}
+        named = {**self._parameters.tensors, **self._parameters.frozen}
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})
         self._optimizer = self._checked(optimizer)
@@ -94,25 +95,25 @@ class Trainer:
             self._install(self._divisor)
         self._define(self._parameters.tensors)
         self._updates = store.joined_at  # how many updates the store's optimizer has made, for its schedule
-        broadcast_tensors(store, self._parameters.fixed)
-        self._kept_states = KeptStates(self._keys, self._parameters, replicated=self.optimizer is not None)
+        broadcast_tensors(store, self._parameters.frozen)
+        self._registered_state = RegisteredState(self._keys, self._parameters, replicated=self.optimizer is not None)
         if self.optimizer is not None:
-            self._kept_states.add(self.optimizer)
+            self._registered_state.add(self.optimizer)
         if isinstance(params, torch.nn.Module):
-            self._kept_states.add(params)
+            self._registered_state.add(params)
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: Replicas | StoredWeights
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters)
-            self._kept_states.after_load(self._loaded)
+            self._registered_state.after_load(self._loaded)
         else:
-            replicas = self._weights = Replicas(store, self._parameters, self._parameters.fixed)
+            replicas = self._weights = Replicas(store, self._parameters, self._parameters.frozen)
             self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
-            self._kept_states.after_load(replicas.loaded)
+            self._registered_state.after_load(replicas.loaded)
 
     def register_state(self, *holders: Any) -> None:
         """Include more objects in checkpoints, such as a scheduler. See `DistributedOptimizer.register_state`."""
-        self._kept_states.add(*holders)
+        self._registered_state.add(*holders)
 
     keep = register_state
 
@@ -143,7 +144,7 @@ class Trainer:
         if not self._begun and divisor != self._divisor:
             self._install(divisor)
         self._begun = True
-        self._kept_states.release_checkpoints()
+        self._registered_state.release_checkpoints()
         self._follow_model()
         scale_gradients(self._parameters.tensors.values(), self.kvstore.num_workers / divisor)
         # A parameter that was frozen is left out, or momentum and weight decay would keep moving it.
@@ -301,7 +302,7 @@ class Trainer:
         if change := self._parameters.refresh():
             self._define(change.defined)
             self._weights.accept(change.defined)
-            reconcile(self.kvstore, change.fixed)
+            reconcile(self.kvstore, change.frozen)
             if self._owns_optimizer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 

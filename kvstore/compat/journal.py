@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.compression.codec import CHUNK_ELEMENTS
-from kvstore.network.gossip_messages import Result
 from kvstore.network.messages import Register
+from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, Known
 from kvstore.terms import Role
 

@@ -16,6 +16,7 @@ MODULES = {
     "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",
     "kvstore.dist.store": "kvstore.distributed.store",
     "kvstore.distributed.lane": "kvstore.distributed.session.lane",
+    "kvstore.optimizer.local_steps": "kvstore.local_steps.diloco",
     "kvstore.server.shard.snapshot": "kvstore.server.shard.saving.snapshot",
     "kvstore.server.shard.state": "kvstore.server.shard.saving.state",
 }

@@ -11,7 +11,6 @@ from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import ConfigError
 from kvstore.machines.machine import SCHEDULER, server_address
-from kvstore.network.broadcast_messages import HeldEntry
 from kvstore.network.messages import (
     Agree,
     AskStatus,
@@ -22,6 +21,7 @@ from kvstore.network.messages import (
     SetOptimizer,
     Status,
 )
+from kvstore.network.messages.broadcast import HeldEntry
 from kvstore.optimizer.spec import OptimizerSpec, find_optimizer, spec_from_json, spec_to_json
 from kvstore.optimizer.table import is_elementwise
 from kvstore.terms import Key, Role

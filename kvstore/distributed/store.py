@@ -177,7 +177,7 @@ class DistStore(KVStore):
         results = self._broadcast(pairs, outs, priority, needed=True)
         return mirrored(key, [results.get(name) for name, _ in outs]) if out is None else out
 
-    def _synchronize(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
+    def sync_initial_values(self, names: Sequence[Key], values: Sequence[Any], in_place: bool) -> list[Any]:
         pairs = single_values(names, values, "broadcast")
         outs = [(name, [array] if in_place else []) for name, array in pairs]
         # A worker that replaces a lost one can get the values only from the servers.
@@ -205,7 +205,7 @@ class DistStore(KVStore):
             destinations = self._comparer.receive(values, comparison, targets, self._rounds, priority)
         return {destination.key.key: destination.finish() for destination in destinations}
 
-    def _lend_copy(self, key: Key) -> Any:
+    def borrow_pulled_copy(self, key: Key) -> Any:
         return self._keys[key].receiver.lend()
 
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
@@ -309,7 +309,7 @@ class DistStore(KVStore):
         """Return the row-sparse keys whose own optimizers a call concerns, or [None] for the store's optimizer."""
         return [None] if keys is None else [key.key for key in self._keys.row_sparse(keys, f"{what} with keys")]
 
-    def _restore_optimizer_settings(self) -> None:
+    def restore_optimizer_settings(self) -> None:
         with self._opened():
             if self._resumption is not None:
                 self._resumption.restore_optimizer_settings()

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Part, Push
-from kvstore.distributed.session import Session
+from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.machines.machine import SCHEDULER, Action, Connect, server_address
 from kvstore.machines.member import Member, MemberMachine, MemberState

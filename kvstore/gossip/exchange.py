@@ -15,7 +15,7 @@ import numpy as np
 from kvstore.errors import NonFiniteError, ProtocolError
 from kvstore.gossip.model import flat_from
 from kvstore.gossip.peers import Repeats
-from kvstore.network.gossip_messages import Exchange, Exchanged, Outcome, Peer
+from kvstore.network.messages.gossip import Exchange, Exchanged, Outcome, Peer
 from kvstore.terms import Failure, Frame
 from kvstore.values.dtypes import NDArray
 

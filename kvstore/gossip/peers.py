@@ -7,8 +7,8 @@ from itertools import count
 from typing import NamedTuple
 
 from kvstore.machines.machine import Action, Connect, Send
-from kvstore.network.gossip_messages import Load, Loaded, Peer, Speed
 from kvstore.network.messages import Message
+from kvstore.network.messages.gossip import Load, Loaded, Peer, Speed
 from kvstore.terms import Frame
 
 MOST_CONNECTIONS = 128

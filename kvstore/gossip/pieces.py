@@ -10,7 +10,7 @@ from msgspec import structs
 
 from kvstore.errors import ProtocolError
 from kvstore.gossip.model import LocalModel, Values, frames_of, model_from
-from kvstore.network.gossip_messages import Fetch, Model
+from kvstore.network.messages.gossip import Fetch, Model
 from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key
 from kvstore.values.digests import digest_of

@@ -23,7 +23,7 @@ from kvstore.gossip.exchange import PairExchange, refusal
 from kvstore.gossip.model import Call, Change, LocalModel, Values, frames_of, undo
 from kvstore.gossip.peers import Peers, Probes, Repeats
 from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.network.gossip_messages import Exchange, Exchanged, Load, Loaded, Outcome, Round, RoundEnd
+from kvstore.network.messages.gossip import Exchange, Exchanged, Load, Loaded, Outcome, Round, RoundEnd
 from kvstore.terms import Frame
 
 

@@ -17,8 +17,8 @@ from kvstore.gossip.peers import Peers, Repeats
 from kvstore.gossip.pieces import Incoming, Outgoing
 from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.machines.transfer import Transfer
-from kvstore.network.gossip_messages import AskSource, Fetch, Model, ModelEntry
 from kvstore.network.messages import Start
+from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry
 from kvstore.terms import Frame, Key
 from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import NDArray

@@ -40,7 +40,7 @@ from kvstore.machines.handle import Handle, done_at_once
 from kvstore.machines.machine import Action
 from kvstore.machines.thread import AtExit, MachineThread
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
-from kvstore.network.gossip_messages import ModelEntry
+from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.report import Report
 from kvstore.network.transport import Transport
 from kvstore.store import Array, BaseStore, Keys, role_to_count

@@ -4,7 +4,7 @@ Theory of operation
 
 A gossip job has no servers. Each worker trains a model of its own, and the models are kept close to each other by
 averaging a small part of them in pairs. One process, the coordinator, knows which workers there are and says who
-exchanges with whom, but no model ever passes through it. `kvstore.network.gossip_messages` lists the messages.
+exchanges with whom, but no model ever passes through it. `kvstore.network.messages.gossip` lists the messages.
 
 *Entering.* A worker sends `Register` to the coordinator until it gets `Start`. This answer gives the worker its rank,
 the settings of rank 0, which hold for everybody, and the address of a worker from which it can fetch the first model.
@@ -54,7 +54,8 @@ from kvstore.gossip.sources import Sources
 from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.machines.member import Member, MemberMachine, MemberState
 from kvstore.machines.transfer import Transfer
-from kvstore.network.gossip_messages import (
+from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
+from kvstore.network.messages.gossip import (
     Agreed,
     Exchange,
     Exchanged,
@@ -66,7 +67,6 @@ from kvstore.network.gossip_messages import (
     Ready,
     Round,
 )
-from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
 from kvstore.terms import Frame, Role
 
 

@@ -30,8 +30,8 @@ from kvstore.gossip.model import Schema
 from kvstore.gossip.settings import GossipSettings
 from kvstore.machines.loop import Loop
 from kvstore.network import security
-from kvstore.network.gossip_messages import ModelEntry, Outcome, Ready, Round, RoundEnd, Speed
 from kvstore.network.messages import Register, Start
+from kvstore.network.messages.gossip import ModelEntry, Outcome, Ready, Round, RoundEnd, Speed
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.gossip.coordinator import Coordinator

@@ -4,7 +4,7 @@ Theory of operation
 
 A gossip job has no servers. Each worker trains a model of its own, and in each round averages a small part of it with
 one other worker (SAPS-PSGD, Algorithm 1; arXiv:2002.09692). The coordinator chooses these pairs, and never sees a
-model. `kvstore/gossip/worker.py` tells the workers' side, and `kvstore/network/gossip_messages.py` lists the messages.
+model. `kvstore/gossip/worker.py` tells the workers' side, and `kvstore/network/messages/gossip.py` lists the messages.
 
 The coordinator is also the job's scheduler. Its base class `Membership` decides who is in the job, here by the policy
 that the job outlasts its workers and that a lost worker may come back. A worker that is in has one of four phases.
@@ -47,8 +47,8 @@ from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError
 from kvstore.gossip.settings import GossipSettings
 from kvstore.machines.machine import Action, Send
-from kvstore.network.gossip_messages import AskSource, Finish, Ready, Result, RoundEnd
 from kvstore.network.messages import Ack, Agree, Barrier, Exited, Message, Register, Roster, Start, Status
+from kvstore.network.messages.gossip import AskSource, Finish, Ready, Result, RoundEnd
 from kvstore.server.gossip.journal import Journal, Known
 from kvstore.server.gossip.training import Training
 from kvstore.server.gossip.workers import Phase, Worker, Workers

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from kvstore.errors import ConfigError, KVStoreError, PeerLostError
-from kvstore.network.gossip_messages import Agreed, Finish, Gather, Result
 from kvstore.network.messages import Failed
+from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.workers import Worker
 from kvstore.terms import Failure, Role
 

@@ -15,8 +15,8 @@ import msgspec
 
 from kvstore.checkpoint.format import replaced
 from kvstore.errors import CheckpointError
-from kvstore.network.gossip_messages import Result
 from kvstore.network.messages import Register
+from kvstore.network.messages.gossip import Result
 
 EVERY = 1.0
 """Seconds between two writings."""

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvstore.gossip.settings import GossipSettings
-from kvstore.network.gossip_messages import RoundEnd
+from kvstore.network.messages.gossip import RoundEnd
 from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, parts, shuffled, spanning_forest
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 

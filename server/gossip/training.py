@@ -23,7 +23,7 @@ from kvstore.config import Config
 from kvstore.errors import ProtocolError
 from kvstore.gossip.settings import GossipSettings
 from kvstore.machines.machine import Send
-from kvstore.network.gossip_messages import Finish, GossipStatus, Outcome, Round, RoundEnd
+from kvstore.network.messages.gossip import Finish, GossipStatus, Outcome, Round, RoundEnd
 from kvstore.server.gossip.gather import Answer, Gathering
 from kvstore.server.gossip.journal import Journal
 from kvstore.server.gossip.matching import Pairing, Pairings

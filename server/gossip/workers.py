@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvstore.errors import JoinError
-from kvstore.network.gossip_messages import Peer, Round
+from kvstore.network.messages.gossip import Peer, Round
 from kvstore.server.scheduler.process import Process, State
 from kvstore.terms import Role
 

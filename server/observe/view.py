@@ -7,7 +7,7 @@ from statistics import fmean
 
 import msgspec
 
-from kvstore.network.gossip_messages import GossipStatus
+from kvstore.network.messages.gossip import GossipStatus
 from kvstore.network.report import KeyGroup
 from kvstore.server.observe.history import History, Point, Remark
 from kvstore.server.observe.shares import Spent

@@ -21,8 +21,8 @@ from kvstore.errors import (
     PeerLostError,
     ProtocolError,
 )
-from kvstore.network.broadcast_messages import Compared, ComparedEntry
 from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
+from kvstore.network.messages.broadcast import Compared, ComparedEntry
 from kvstore.server.scheduler.differences import differences
 from kvstore.server.scheduler.holders import compare
 from kvstore.server.scheduler.process import listed

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvstore.network.broadcast_messages import ComparedEntry
 from kvstore.network.messages import Agree
+from kvstore.network.messages.broadcast import ComparedEntry
 
 
 def compare(calls: Mapping[int, Agree]) -> list[ComparedEntry] | None:

@@ -31,7 +31,6 @@ from kvstore.errors import (
 from kvstore.machines.machine import Action, Send
 from kvstore.machines.trace import Timer
 from kvstore.network import messages
-from kvstore.network.broadcast_messages import Supply
 from kvstore.network.messages import (
     AssignEntry,
     ChunkEntry,
@@ -41,6 +40,7 @@ from kvstore.network.messages import (
     Message,
     PushEntry,
 )
+from kvstore.network.messages.broadcast import Supply
 from kvstore.network.messages.rows import ROWS, ReadRows, WriteRows
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer

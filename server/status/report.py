@@ -20,8 +20,8 @@ from kvstore.compression.registry import (
     parse_params,
 )
 from kvstore.errors import ConfigError, to_wire
-from kvstore.network.gossip_messages import GossipStatus
 from kvstore.network.messages import Status
+from kvstore.network.messages.gossip import GossipStatus
 from kvstore.optimizer.spec import spec_from_json
 from kvstore.parameters import allowed_values, fields_of
 from kvstore.server.launch.output import counted, name

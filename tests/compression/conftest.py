@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from kvstore.compression.encoder import EncodedChunk, KeyEncoder
 from kvstore.compression.kernels import choose as kernels
-from kvstore.compression.kernels import cuda as cuda_text
+from kvstore.compression.kernels.cuda import sources as cuda_text
 from tests.preloaded import SEED
 
 SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"

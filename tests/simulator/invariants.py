@@ -6,8 +6,8 @@ import math
 from functools import singledispatch
 from typing import Any
 
-from kvstore.distributed.session import Session
 from kvstore.distributed.session.lane import Lane
+from kvstore.distributed.session.session import Session
 from kvstore.distributed.worker import WorkerMachine
 from kvstore.machines.member import Member, MemberState
 from kvstore.server.gossip.coordinator import Coordinator

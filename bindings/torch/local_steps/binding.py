@@ -12,6 +12,7 @@ from typing import Annotated, Any, cast
 
 from msgspec import Meta
 
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors, persistent_buffers
 from kvstore.bindings.torch.edits import fingerprint
 from kvstore.bindings.torch.local_steps import holders as replica_holders
 from kvstore.bindings.torch.local_steps.checkpoints import PATTERN, Checkpoints, named_holders
@@ -21,7 +22,6 @@ from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.local_steps.wrappers import reshard
 from kvstore.bindings.torch.parameters import Parameters, Source, refused
-from kvstore.bindings.torch.states import Tensors, persistent_buffers
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ClosedError, ConfigError
@@ -110,9 +110,9 @@ class LocalSteps:
         self._view: StoreView | None = None
         self._seconds, self._warned, self._closed = 0.0, False, False
         layout.replica.together(lambda: self._join(settings))
-        self._share_fixed(model)
+        self._share_frozen(model)
         self._run(Worker.start)
-        self._share([*self._parameters.tensors.values(), *self._parameters.fixed.values()])
+        self._share([*self._parameters.tensors.values(), *self._parameters.frozen.values()])
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             self._view = StoreView(layout, name, self._collect_holders, self._store_loaded)
@@ -280,9 +280,9 @@ class LocalSteps:
         if self._layout.store is not None:
             self._worker = Worker(self._layout.store, self._parameters, settings, self._layout.sharded)
 
-    def _share_fixed(self, model: Source) -> None:
+    def _share_frozen(self, model: Source) -> None:
         """Give all replicas rank 0's frozen parameters and buffers, and keep the buffers in periodic checkpoints."""
-        self._run(Worker.share_fixed)
+        self._run(Worker.share_frozen)
 
     def _run(self, act: Callable[[Worker], Any]) -> Any:
         """Let the replica's workers act, and return the result of this one or of the leader. Errors reach all."""
@@ -314,7 +314,7 @@ class LocalSteps:
     def _exchange(self, act: Callable[[Worker], list[str]]) -> None:
         """`_run` an action that returns the names of the tensors it wrote, and copy these within the replica."""
         if written := self._run(act):
-            tensors = {**self._parameters.fixed, **self._parameters.tensors}
+            tensors = {**self._parameters.frozen, **self._parameters.tensors}
             self._share(tensors[name] for name in written)
 
     def _round(self, act: Callable[[Worker], list[str]]) -> None:
@@ -381,5 +381,5 @@ class LocalSteps:
         given = [getattr(holder, "wrapped", holder) for holder in holders or self._holders if holder is not source]
         if wrong := [holder for holder in given if not hasattr(holder, "state_dict")]:
             raise refused("holders", type(wrong[0]).__name__, "objects with state_dict and load_state_dict")
-        buffers = Tensors(lambda: persistent_buffers(source))
+        buffers = NamedTensors(lambda: persistent_buffers(source))
         return Checkpoints(self._layout, self._worker, named_holders(buffers, given))

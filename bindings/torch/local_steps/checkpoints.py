@@ -21,9 +21,11 @@ import numpy as np
 
 import torch
 from kvstore.bindings.frameworks import gather  # as a module, since it imports this package
+from kvstore.bindings.torch.broadcast import broadcast_bytes
+from kvstore.bindings.torch.checkpoint.registered import is_shareable
+from kvstore.bindings.torch.checkpoint.serialize import StateDictWrapper, deserialize, deserialize_into, serialize
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.worker import PROGRESS, Worker
-from kvstore.bindings.torch.states import Plain, broadcast_bytes, is_shareable, packed, plain_state, restore
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import SavedFile
 from kvstore.distributed.store import DistStore
@@ -92,14 +94,14 @@ class Checkpoints:
             if worker is not None:
                 progress = worker.progress()  # this waits for a round in flight
                 own = _save_servers(worker, directory / self._outer)
-                own.registered[PROGRESS] = packed(Plain(lambda: progress))
+                own.registered[PROGRESS] = serialize(StateDictWrapper(lambda: progress))
                 identity = worker.identity(progress)
             return identity
 
         def write_own() -> None:
             for name, holder in self._holders.items():
                 if worker is not None or name == BUFFERS or not is_shareable(holder):
-                    own.registered[name] = packed(holder)
+                    own.registered[name] = serialize(holder)
             own.extra[_FACTS] = {
                 "version": VERSION, "replicas": self._layout.count, "size": self._replica.size,
                 "sharded": self._layout.sharded, "identity": identity or leaders,
@@ -196,7 +198,7 @@ class Checkpoints:
             state = leaders if own is None else own
         assert state is not None, "`_check_fit` has counted a worker's"
         source = f"{name!r} in {directory / self._own}"
-        self._everywhere(f"{directory} was not loaded", lambda: restore(self._holders[name], state, source))
+        self._everywhere(f"{directory} was not loaded", lambda: deserialize_into(self._holders[name], state, source))
 
     def _facts(self, directory: Path, failed: str) -> dict[str, Any]:
         """Return what the file of replica 0's worker says of the save, in every process."""
@@ -313,7 +315,7 @@ def _load_servers(worker: Worker, file: Path, facts: Mapping[str, Any], own: Che
     source.own = Checkpoint({key: unsent for key, unsent in own.arrays.items() if key in needed}, rounds=own.rounds)
     store.load(source)
     store.user_state = facts["user_state"]
-    worker.restore(plain_state(own.registered.pop(PROGRESS), str(file.parent)))
+    worker.restore(deserialize(own.registered.pop(PROGRESS), str(file.parent)))
 
 
 def named_holders(buffers: Any, holders: Sequence[Any]) -> dict[str, Any]:

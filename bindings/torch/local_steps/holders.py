@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.checkpoint.registered import is_shareable
+from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
 from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.states import is_shareable, packed, restore
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
@@ -26,7 +27,7 @@ class PerProcess:
         """Take the state of every process. All of them call it."""
         own: list[NDArray] = []
         try:
-            self._replica.together(lambda: own.append(packed(self._holder)))
+            self._replica.together(lambda: own.append(serialize(self._holder)))
         except CheckpointError as error:
             log.warning("the checkpoint will lack the state of %s: %s", type(self._holder).__name__, error)
             self._states = []
@@ -39,7 +40,7 @@ class PerProcess:
         for position in range(count):
             data = self._replica.share_bytes(None if self._replica.position else self._states[position])
             if position == self._replica.position:
-                restore(self._holder, data, "the checkpoint of its replica")
+                deserialize_into(self._holder, data, "the checkpoint of its replica")
 
     def state_dict(self) -> dict[str, Any]:
         return {"processes": [torch.from_numpy(state) for state in self._states]}
@@ -60,6 +61,6 @@ def distribute(holder: Any, replica: Replica) -> None:
     elif isinstance(holder, torch.nn.Module):
         replica.share([*holder.parameters(), *holder.buffers()])
     else:
-        data = replica.share_bytes(None if replica.position else packed(holder))
+        data = replica.share_bytes(None if replica.position else serialize(holder))
         if replica.position:
-            restore(holder, data, "the checkpoint of its replica")
+            deserialize_into(holder, data, "the checkpoint of its replica")

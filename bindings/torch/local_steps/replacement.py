@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from typing import Any
 
-from kvstore.bindings.torch.states import is_schedule
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
 
 log = logging.getLogger("kvstore")
 

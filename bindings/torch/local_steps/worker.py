@@ -12,16 +12,16 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState, persistent_buffers
 from kvstore.bindings.torch.edits import Edits, FrozenEdits
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.replicas import reconcile
-from kvstore.bindings.torch.states import KeptStates, Tensors, persistent_buffers
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
-from kvstore.optimizer.local_steps import LocalSteps as ArrayLocalSteps
-from kvstore.optimizer.pace import note_round, steps_after
+from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
+from kvstore.local_steps.pace import note_round, steps_after
 from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.values.arrays import Template, like
@@ -38,7 +38,7 @@ _KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 
 
 class Worker:
-    """Call `share_fixed` if wanted, then `start`. The caller keeps `parameters` up to date, and reports changes."""
+    """Call `share_frozen` if wanted, then `start`. The caller keeps `parameters` up to date, and reports changes."""
 
     def __init__(self, store: KVStore, parameters: Parameters, settings: Mapping[str, Any], sharded: bool) -> None:
         """`settings`: the arguments of `kvstore.LocalSteps`."""
@@ -52,24 +52,24 @@ class Worker:
             keys.release()
             raise
         _KEYS.setdefault(store, set()).update(parameters.tensors)
-        self._kept_states = KeptStates(keys, parameters, replicated=False)
+        self._registered_state = RegisteredState(keys, parameters, replicated=False)
         self._just_resumed = self._has_loaded = bool(store.joined_at)
         self._warned = False
         self._counters: dict[str, Any] | None = None
         """The store's, until the next exchange; they take too long to compute in every step."""
 
-    def share_fixed(self) -> None:
-        broadcast_tensors(self.kvstore, self._parameters.fixed)
+    def share_frozen(self) -> None:
+        broadcast_tensors(self.kvstore, self._parameters.frozen)
         if isinstance(self._parameters.source, nn.Module):
-            self._kept_states.add(self._parameters.source)
+            self._registered_state.add(self._parameters.source)
 
     def start(self) -> None:
-        if (progress := self._kept_states.add_to_save(PROGRESS, self.progress)) is not None:
+        if (progress := self._registered_state.add_to_save(PROGRESS, self.progress)) is not None:
             self._restore_progress(progress)
         self._edits = Edits(self._parameters, resumed=self._just_resumed)
         self._edits.watch_optimizers(self._local.set_weights)
-        self._frozen_edits = FrozenEdits(self._parameters.fixed)
-        self._kept_states.after_load(self._loaded)
+        self._frozen_edits = FrozenEdits(self._parameters.frozen)
+        self._registered_state.after_load(self._loaded)
 
     @property
     def steps(self) -> int:
@@ -88,17 +88,17 @@ class Worker:
 
     def register_state(self, *holders: Any) -> bool:
         """Return whether they may have been loaded from a checkpoint."""
-        self._kept_states.add(*holders)
+        self._registered_state.add(*holders)
         return self._has_loaded or self.kvstore.replaces
 
     def step(self) -> list[str]:
         first, self._just_resumed = self._just_resumed, False
-        if first and not any(hasattr(holder, "param_groups") for holder in self._kept_states.holders):
+        if first and not any(hasattr(holder, "param_groups") for holder in self._registered_state.holders):
             log.warning(
                 "this worker's optimizer starts without state, and its learning-rate schedule restarts: "
                 "local.register_state(optimizer, scheduler) includes them in checkpoints"
             )
-        self._kept_states.release_checkpoints()
+        self._registered_state.release_checkpoints()
         self._warn_of_strangers()
         if not self._local.syncs_next:
             self._local.step(self._tensors())
@@ -109,7 +109,7 @@ class Worker:
         self._edits.accept(self._parameters.tensors)
         if self.steps % self._local.every == 0:
             self._edits.end_window()
-            self._kept_states.round_ended()
+            self._registered_state.round_ended()
         return [*self._parameters.tensors, *changed]
 
     def jumps(self) -> list[str]:
@@ -126,7 +126,7 @@ class Worker:
         self._local.finish(self._tensors())
         self._edits.accept(self._parameters.tensors)
         buffers = self._share_buffers()
-        self._kept_states.round_ended()
+        self._registered_state.round_ended()
         return [*self._parameters.tensors, *changed, *buffers]
 
     def restart(self, steps: int) -> list[str]:
@@ -158,8 +158,8 @@ class Worker:
         _KEYS[self.kvstore].update(change.defined)
         self._edits.accept(change.defined)
         self._edits.look(change.replaced)
-        self._reconcile_fixed(change.fixed)
-        return [*self._parameters.tensors, *self._parameters.fixed]
+        self._reconcile_frozen(change.frozen)
+        return [*self._parameters.tensors, *self._parameters.frozen]
 
     def close(self) -> None:
         """Leave the store to the next binding."""
@@ -181,7 +181,7 @@ class Worker:
 
     def misfit(self, trained: list[str]) -> str | None:
         """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
-        lacking = set(trained) - self._parameters.tensors.keys() - self._parameters.fixed.keys()
+        lacking = set(trained) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
         return min(lacking | (self._parameters.tensors.keys() - set(trained)), default=None)
 
     def state_dict(self) -> dict[str, Any]:
@@ -199,7 +199,7 @@ class Worker:
         """Return this worker's weights and `state_dict`."""
         state = self.state_dict()
         arrays = {part: list(state.pop(part).items()) for part in ("sent", "loaded")}  # names may look like numbers
-        return {"counts": state, "arrays": arrays, "weights": Tensors(self._tensors).state_dict()}
+        return {"counts": state, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
 
     def identity(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
@@ -213,7 +213,7 @@ class Worker:
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._local.load_state_dict(progress["counts"] | arrays)
-        Tensors(self._tensors).load_state_dict(progress["weights"])
+        NamedTensors(self._tensors).load_state_dict(progress["weights"])
 
     def _accept_loaded(self) -> None:
         self._edits.trust_next_edit()
@@ -222,7 +222,7 @@ class Worker:
 
     def _loaded(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
-        progress = self._kept_states.saved_state(PROGRESS, checkpoint)
+        progress = self._registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
             weights = self.kvstore.pull(list(self._parameters.tensors))
             tensors = list(zip(self._parameters.tensors, map(as_tensor, weights), strict=True))
@@ -235,13 +235,13 @@ class Worker:
         self._counters = None
         self.jumps()
         self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
-        return self._reconcile_fixed({})
+        return self._reconcile_frozen({})
 
     def _share_buffers(self) -> list[str]:
         buffers = persistent_buffers(self._parameters.source)
         if not self.kvstore.replaces:  # a replacement does not meet the others in broadcasts
             broadcast_tensors(self.kvstore, buffers)
-        return [name for name in buffers if name in self._parameters.fixed]
+        return [name for name in buffers if name in self._parameters.frozen]
 
     def _warn_of_strangers(self) -> None:
         strangers = [tensor for tensor in self._edits.strangers if id(tensor) not in self._parameters.names]
@@ -252,8 +252,8 @@ class Worker:
                 "between ranks: call local.rebind(model) on every rank", len(strangers), tuple(strangers[0].shape),
             )  # fmt: skip
 
-    def _reconcile_fixed(self, new: Mapping[str, Tensor]) -> list[str]:
-        changed = self._frozen_edits.changed(self._parameters.fixed) | dict(new)
+    def _reconcile_frozen(self, new: Mapping[str, Tensor]) -> list[str]:
+        changed = self._frozen_edits.changed(self._parameters.frozen) | dict(new)
         reconcile(self.kvstore, changed)
         self._frozen_edits.accept(changed)
         return list(changed)

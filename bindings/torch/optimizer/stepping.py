@@ -11,12 +11,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
 from kvstore.bindings.torch.parameters import Parameters, named_tensors, refused
 from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.sparse.gradients import SparseGradients
-from kvstore.bindings.torch.states import KeptStates
 from kvstore.bindings.torch.store import (
     BindingKeys,
     Compression,
@@ -61,12 +61,12 @@ class Stepping:
         exchanged = {id(tensor) for tensor in parameters.tensors.values()}
         others = {name: tensor for name, tensor in named if id(tensor) not in exchanged}
         broadcast_tensors(store, others)
-        self.kept_states = KeptStates(self.keys, parameters, replicated=True)
-        self.kept_states.add(optimizer, *([] if scaler is None else [scaler]))
+        self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
+        self.registered_state.add(optimizer, *([] if scaler is None else [scaler]))
         self.exchange = GradientExchange(parameters, self.keys, sparse, timing, scaler)
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
         self._replicas = Replicas(store, parameters, self._frozen)
-        self.kept_states.after_load(self._replicas.loaded)
+        self.registered_state.after_load(self._replicas.loaded)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
         before = optimizer.register_step_pre_hook(self._before_step)

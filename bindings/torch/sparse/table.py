@@ -30,7 +30,7 @@ class Table:
         self._shape = initial.shape
         self._dtype = getattr(torch, initial.template.dtype.name)
         self._gradients: list[tuple[Tensor, Tensor]] = []
-        store._extrapolate(self.key)  # servers make up for lost workers' share
+        store.mark_averaged(self.key)  # servers make up for lost workers' share
         store.init(self.key, initial)
         names.add(name)
         store.set_optimizer(optimizer, keys=[self.key])

@@ -14,7 +14,7 @@ import numpy as np
 from cupy.cuda import nvrtc
 
 from kvstore.compression.codec import Array
-from kvstore.compression.kernels.cuda import OPTIONS, files_by_kernel, source
+from kvstore.compression.kernels.cuda.sources import OPTIONS, files_by_kernel, source
 from kvstore.errors import ArrayError, NotSupportedError
 
 _THREADS = 256

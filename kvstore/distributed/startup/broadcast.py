@@ -29,8 +29,8 @@ from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError, ProtocolError
 from kvstore.machines.machine import server_address
 from kvstore.network.addresses import is_on_this_machine
-from kvstore.network.broadcast_messages import Compared, HeldEntry, Supply, SupplyEntry
 from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.messages.broadcast import Compared, HeldEntry, Supply, SupplyEntry
 from kvstore.network.wire import batched, frame_bytes
 from kvstore.terms import MAX_ENTRIES, Frame, Key
 from kvstore.values.arrays import host_view

@@ -23,7 +23,7 @@ def test_a_module_has_trained_and_fixed_tensors_each_once() -> None:
     net[2].bias.requires_grad_(False)
     found = Parameters(net)
     assert list(found.tensors) == ["0.weight", "0.bias", "1.weight", "1.bias"]
-    assert list(found.fixed) == ["2.bias", "1.running_mean", "1.running_var", "1.num_batches_tracked"]
+    assert list(found.frozen) == ["2.bias", "1.running_mean", "1.running_var", "1.num_batches_tracked"]
     assert list(Parameters(net.state_dict(keep_vars=True)).tensors) == list(found.tensors)
 
 

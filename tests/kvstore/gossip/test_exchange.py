@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.gossip.exchange import PairExchange
 from kvstore.gossip.peers import Repeats
-from kvstore.network.gossip_messages import Exchange, Exchanged, Outcome, Peer
+from kvstore.network.messages.gossip import Exchange, Exchanged, Outcome, Peer
 from kvstore.terms import Failure, Frame
 
 VALUES = np.arange(3, dtype=np.float32)

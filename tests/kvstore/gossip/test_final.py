@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.errors import ConfigError
 from kvstore.machines.machine import SCHEDULER
-from kvstore.network.gossip_messages import Fetch, Finish, Gather, Model, ModelEntry, Ready
+from kvstore.network.messages.gossip import Fetch, Finish, Gather, Model, ModelEntry, Ready
 from kvstore.network.wire import Wire
 from kvstore.values.dtypes import NDArray
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.gossip.peers import LARGEST_PROBE, MOST_CONNECTIONS, Peers, Probes
 from kvstore.machines.machine import Connect, Send
-from kvstore.network.gossip_messages import Load, Loaded, Peer, Speed
+from kvstore.network.messages.gossip import Load, Loaded, Peer, Speed
 
 PEER = Peer(3, "tcp://a:1")
 MESSAGE = Loaded(sequence=1, rank=0)

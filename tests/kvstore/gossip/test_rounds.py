@@ -18,7 +18,8 @@ from kvstore.gossip.rounds import Rounds
 from kvstore.gossip.settings import GossipSettings
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.network.gossip_messages import (
+from kvstore.network.messages import Message
+from kvstore.network.messages.gossip import (
     Exchange,
     Exchanged,
     Load,
@@ -30,7 +31,6 @@ from kvstore.network.gossip_messages import (
     RoundEnd,
     Speed,
 )
-from kvstore.network.messages import Message
 from kvstore.terms import Frame
 from kvstore.values.dtypes import NDArray
 

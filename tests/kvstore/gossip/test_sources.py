@@ -16,8 +16,8 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.network.gossip_messages import AskSource, Fetch, Model, ModelEntry, Peer
 from kvstore.network.messages import Message, Start
+from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry, Peer
 from kvstore.terms import Frame, Key
 from kvstore.values.digests import digest_of
 

@@ -10,8 +10,8 @@ from kvstore.gossip.worker import GossipWorker
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import SCHEDULER
 from kvstore.machines.member import MemberState
-from kvstore.network.gossip_messages import Ready
 from kvstore.network.messages import Pull, SetCompression
+from kvstore.network.messages.gossip import Ready
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 
 

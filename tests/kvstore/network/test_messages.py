@@ -10,9 +10,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import ProtocolError
-from kvstore.network import gossip_messages, messages
-from kvstore.network.gossip_messages import Outcome, RoundEnd, Speed
+from kvstore.network import messages
 from kvstore.network.messages import Ack, Barrier, Message, Pull, Register
+from kvstore.network.messages import gossip as gossip_messages
+from kvstore.network.messages.gossip import Outcome, RoundEnd, Speed
 from kvstore.network.wire import Wire
 from kvstore.terms import PatientRequest, Role, Tagged, WorkerRequest
 

@@ -5,7 +5,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.optimizer.pace import Pace
+from kvstore.local_steps.pace import Pace
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 from tests.kvstore.optimizer.test_local_steps import advance, start
 

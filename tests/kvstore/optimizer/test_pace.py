@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.optimizer import pace
+from kvstore.local_steps import pace
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]

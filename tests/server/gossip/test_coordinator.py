@@ -7,7 +7,6 @@ import random
 import pytest
 
 from kvstore.errors import ProtocolError
-from kvstore.network.gossip_messages import AskSource, Finish, Outcome, RoundEnd
 from kvstore.network.messages import (
     Ack,
     AskStatus,
@@ -23,6 +22,7 @@ from kvstore.network.messages import (
     Status,
     Waiting,
 )
+from kvstore.network.messages.gossip import AskSource, Finish, Outcome, RoundEnd
 from kvstore.server.gossip.workers import Phase
 from kvstore.server.scheduler.process import State
 from kvstore.terms import Role

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.network.gossip_messages import Agreed, Finish, Gather, Result
 from kvstore.network.messages import Failed, Register
+from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.gather import Answer, Gathering
 from kvstore.server.gossip.workers import Worker
 from kvstore.terms import Role

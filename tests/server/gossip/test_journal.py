@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from kvstore.errors import CheckpointError
-from kvstore.network.gossip_messages import Result
 from kvstore.network.messages import Register
+from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, JournalFile, Known, read_journal
 from kvstore.terms import Role
 

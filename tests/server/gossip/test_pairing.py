@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from kvstore.gossip.settings import GossipSettings
-from kvstore.network.gossip_messages import Outcome, RoundEnd, Speed
+from kvstore.network.messages.gossip import Outcome, RoundEnd, Speed
 from kvstore.server.gossip.matching import THRESHOLD_EVERY, Pairings
 from kvstore.server.measure.gossip import uniform
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.network.gossip_messages import Agreed, Finish, Gather, Outcome, Ready, Result
 from kvstore.network.messages import AskStatus, Beat, Status
+from kvstore.network.messages.gossip import Agreed, Finish, Gather, Outcome, Ready, Result
 from tests.server.gossip.clusters.driver import Driver
 
 

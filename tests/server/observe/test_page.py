@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from msgspec import structs
 
-from kvstore.network.gossip_messages import GossipStatus
+from kvstore.network.messages.gossip import GossipStatus
 from kvstore.server.observe.history import History
 from kvstore.server.observe.requests import PAGE, respond
 from kvstore.server.observe.view import view_of

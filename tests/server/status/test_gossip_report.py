@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from kvstore.network.gossip_messages import GossipStatus
 from kvstore.network.messages import ProcessStatus, Status
+from kvstore.network.messages.gossip import GossipStatus
 from kvstore.server.status.ask import JobStatus
 from kvstore.server.status.report import print_status
 from kvstore.terms import Role

@@ -18,7 +18,7 @@ from kvstore.bindings.torch import (  # noqa: E402
     broadcast_optimizer_state,
     broadcast_parameters,
 )
-from kvstore.bindings.torch.states import load_states, save_states  # noqa: E402
+from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states  # noqa: E402
 
 
 def stepped(rule: Any, *sizes: int, **params: Any) -> Any:

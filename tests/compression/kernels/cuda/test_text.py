@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.compression.kernels import cuda as cuda_text
+from kvstore.compression.kernels.cuda import sources as cuda_text
 
 ARCHITECTURES = (75, 80, 86, 89, 90, 100, 120)
 FILES = sorted(path.stem for path in cuda_text.FOLDER.glob("*.cu"))

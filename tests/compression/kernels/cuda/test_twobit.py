@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.compression.codec import Context
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.compression.kernels import cuda as cuda_text
+from kvstore.compression.kernels.cuda import sources as cuda_text
 from kvstore.compression.registry import codec_named, parse_params
 from kvstore.errors import ArrayError, NonFiniteError
 from tests.compression.conftest import cupy_or_skip

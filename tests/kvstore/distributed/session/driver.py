@@ -8,7 +8,7 @@ import numpy as np
 
 from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Part, Pull, Push
-from kvstore.distributed.session import Session
+from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.machines.machine import Action, Reconnect, Send
 from kvstore.network.messages import ChunkEntry, Failed, Message, PushEntry, ValueEntry, Values

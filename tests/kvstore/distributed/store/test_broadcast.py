@@ -10,8 +10,8 @@ import pytest
 
 import kvstore
 from kvstore.errors import ProtocolError
-from kvstore.network.broadcast_messages import Supply
 from kvstore.network.messages import Assign
+from kvstore.network.messages.broadcast import Supply
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.shard import Shard
 
@@ -151,7 +151,7 @@ def test_other_ranks_may_give_meta_tensors(make_job):
 
 def test_servers_get_shared_values_where_a_replacement_may_need_them(make_job):
     job = make_job(2, 1, min_workers=1)
-    job.parallel(lambda store: store._synchronize(["w"], [weights(0)], in_place=True))
+    job.parallel(lambda store: store.sync_initial_values(["w"], [weights(0)], in_place=True))
     assert downloaded(job) == [0, 0]
     np.testing.assert_array_equal(job.stores[1].pull("w"), weights(0))
 
@@ -159,7 +159,7 @@ def test_servers_get_shared_values_where_a_replacement_may_need_them(make_job):
 def test_more_keys_than_one_message_compares(make_job, uploaded):
     def start(store):
         values = [np.float32([number + 1 + store.rank * (number == 999)]) for number in range(1100)]
-        return np.concatenate(store._synchronize(list(range(1100)), values, in_place=False)).tolist()
+        return np.concatenate(store.sync_initial_values(list(range(1100)), values, in_place=False)).tolist()
 
     assert make_job(2, 1).parallel(start) == [list(range(1, 1101))] * 2
     assert +uploaded == {0: 4}

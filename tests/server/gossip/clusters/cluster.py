@@ -13,7 +13,7 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import SCHEDULER
-from kvstore.network.gossip_messages import ModelEntry
+from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.wire import Wire
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.terms import Key

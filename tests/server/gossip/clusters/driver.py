@@ -10,8 +10,8 @@ import msgspec
 from kvstore.config import Config
 from kvstore.gossip.settings import GossipSettings
 from kvstore.machines.machine import Send
-from kvstore.network.gossip_messages import Outcome, Ready, Round, RoundEnd, Speed
 from kvstore.network.messages import Message, Register, Start
+from kvstore.network.messages.gossip import Outcome, Ready, Round, RoundEnd, Speed
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.terms import Role
 from tests.simulator.invariants import check

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from kvstore.errors import KVStoreError
-from kvstore.network.gossip_messages import (
+from kvstore.network.messages import Ack, AskStatus, Barrier, Beat, Exited, Leave, Message, Register, Roster
+from kvstore.network.messages.gossip import (
     AskSource,
     Exchange,
     Exchanged,
@@ -26,7 +27,6 @@ from kvstore.network.gossip_messages import (
     RoundEnd,
     Speed,
 )
-from kvstore.network.messages import Ack, AskStatus, Barrier, Beat, Exited, Leave, Message, Register, Roster
 from kvstore.terms import Role
 from tests.server.gossip.clusters.cluster import GossipCluster
 from tests.server.gossip.clusters.cluster import Model as Values

@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.gossip.mask import masks
 from kvstore.machines.machine import SCHEDULER
-from kvstore.network.gossip_messages import Exchange, Exchanged
 from kvstore.network.messages import Message
+from kvstore.network.messages.gossip import Exchange, Exchanged
 from kvstore.network.wire import Wire
 from kvstore.values.dtypes import NDArray
 from tests.server.gossip.clusters.cluster import GossipCluster, Model

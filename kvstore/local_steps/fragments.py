@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from kvstore.errors import KVStoreError, NonFiniteError
+from kvstore.local_steps.jumps import JumpWarnings
 from kvstore.machines.handle import Handle
-from kvstore.optimizer.jumps import JumpWarnings
 from kvstore.terms import Key
 from kvstore.values.dtypes import NDArray
 

@@ -35,12 +35,12 @@ from msgspec import Meta
 from kvstore.compression.copies import LazyDifference, copy_past_caches
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ArrayError, ConfigError, KVStoreError
+from kvstore.local_steps.fragments import Fragment, dealt, is_void, wait_for_round
+from kvstore.local_steps.jumps import distance, warn_of_dropped
+from kvstore.local_steps.outer import aliased, is_default, outer_optimizer, sync_interval
+from kvstore.local_steps.pace import Pace, note_round, steps_after
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
-from kvstore.optimizer.jumps import distance, warn_of_dropped
-from kvstore.optimizer.local_steps.fragments import Fragment, dealt, is_void, wait_for_round
-from kvstore.optimizer.outer import aliased, is_default, outer_optimizer, sync_interval
-from kvstore.optimizer.pace import Pace, note_round, steps_after
 from kvstore.optimizer.rules import Decay, Merge
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec
@@ -336,7 +336,7 @@ class LocalSteps:
         outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
         if outs:
             self.kvstore.broadcast(list(named), list(named.values()), out=list(outs.values()))
-        lent = {key: self.kvstore._lend_copy(key) for key in outs}
+        lent = {key: self.kvstore.borrow_pulled_copy(key) for key in outs}
         return {
             key: host_view(out, key).copy() if lent[key] is None else lent[key].reshape(describe(out, key).shape)
             for key, out in outs.items()
@@ -460,7 +460,7 @@ def _take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[st
     """Set the store's optimizer and compression, and return the token of its new owner."""
     kv.set_optimizer(outer)
     if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
-        kv._restore_optimizer_settings()
+        kv.restore_optimizer_settings()
     token = _LATEST[kv] = object()
     if compression_params is not None:
         kv.set_gradient_compression(compression_params)

@@ -1,0 +1,308 @@
+"""How a worker keeps track of what it has asked of the servers and the scheduler.
+
+The session has no socket, thread or clock. The worker's thread tells it of three things: that a caller wants something
+(`submit`), that a message has arrived (`receive`), and that time has passed (`tick`). Each time it returns the messages
+to send. It has one `Lane` for each process that it talks to, which holds all that is queued or unanswered there.
+
+An `Operation` is what a caller waits for, such as a push, a pull or a barrier. It has a deadline and a number of parts,
+and it ends when its last part is done, or with the first error. There are three kinds of parts:
+
+    Push     an encoded chunk; done when the server has acknowledged it
+    Pull     a chunk as it is after a round; done when its value has been copied into `target`
+    Request  any other message; done when it is answered
+
+A push. Say that a worker pushes round 7 of key 'w', which has two chunks on two servers. The caller's thread encodes
+one chunk after the other (`exchange`) and hands them over, a few megabytes at a time, to the worker's thread,
+which calls `submit` here. So some chunks travel while others are encoded. The session puts each chunk into the `Lane`
+of its server. A lane limits the bytes that are under way, so a chunk may have to wait there for credit, and small
+chunks share a message. The server acknowledges the message by its sequence number when it has it, whether or not the
+other workers have pushed round 7, as long as they are not far behind. The acknowledgement returns the credit, and the
+part is done.
+
+A pull. The worker then asks for both chunks as they are after round 7. These parts go into the same lanes, where pulls
+have credit of their own. The server answers once round 7 is complete (`server/shard/updates`). Its answer repeats what
+was asked for; by that the session finds the part that waits, and copies the value to where the caller wants it. When
+the last chunk is there, the operation ends, and the caller's `Handle` has the result.
+
+Order. Messages between two processes arrive in the order in which they were sent. On top of that, a push of a chunk
+waits until every pull of that chunk at an earlier round is answered, so that a pull sees exactly the rounds that
+preceded it. Pushes never wait for pulls of other chunks, so workers that use different orders of keys cannot block each
+other.
+
+Failures. Nothing is repeated because an answer is slow: messages are lost only with their connection. The connection is
+then opened anew, which drops what was queued for it, and what is unanswered there is sent again. Servers apply each
+push once, and ask by `Again` for one that came too early to be kept. A deadline ends the wait of the caller, but not
+the delivery of its pushes, because the other workers wait for these rounds.
+
+Deadlines. An operation times out when nothing has moved for its timeout. Progress of this worker's own transfers
+extends all its operations. Progress of other workers extends an operation only if each process that it waits for has
+said so (`Progress`), so a broken link times out while the rest of the job goes on. Pulling the same version of a value
+over and over is no progress.
+
+Memory. What is pushed is encoded, or copied, before it comes here, so the caller may change its arrays at once. Pulled
+values are written to the caller's arrays until the operation is done, and never after.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from kvstore.compression.kernels.threads import RunTasks, in_order
+from kvstore.config import Config
+from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, part_address
+from kvstore.distributed.session.lane import Lane
+from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
+from kvstore.machines.machine import SCHEDULER, Action, server_address
+from kvstore.machines.trace import DECODE, SEND, Timer
+from kvstore.machines.transfer import Transfer
+from kvstore.network.messages import (
+    Ack,
+    Again,
+    Declared,
+    Failed,
+    Message,
+    Progress,
+    State,
+    Status,
+    ValueEntry,
+    Values,
+)
+from kvstore.network.messages.broadcast import Compared
+from kvstore.network.messages.rows import ROWS
+from kvstore.terms import Frame, Key
+
+QUIET = 20.0
+"""Seconds before the progress of a push or pull is shown: ordinary training steps print nothing."""
+
+
+class Session:
+    """One worker's requests. `submit`, `receive` and `tick` return what to send."""
+
+    def __init__(
+        self, config: Config, rank: int, num_servers: int, timer: Timer | None = None, run: RunTasks = in_order
+    ) -> None:
+        """`run` decodes the chunks of one message."""
+        self._rank = rank
+        self._run = run
+        self._timer = timer
+        numbers = itertools.count(1)
+        addresses = [SCHEDULER, *map(server_address, range(num_servers))]
+        self._lanes = {address: Lane(config, address, rank, numbers) for address in addresses}
+        self._operations: set[Operation] = set()
+        self._has_ended_parts = False
+        """Whether lanes still hold parts of operations that have ended."""
+        self.push_seconds = 0.0
+        """For how long at least one push was on its way to a server."""
+        self._pushing_since: float | None = None
+        self.progressed_at = -math.inf
+        """When a transfer of this worker last made progress."""
+        self.extended_at = -math.inf
+        """When deadlines were last extended, for any progress in the job."""
+        self.covered = 0
+        """The sum of the sizes of all pulls and requests that were answered."""
+        self._has_progress = False
+        self._heartbeat = config.heartbeat
+        self._versions: dict[tuple[Key, int], int] = {}
+        """The version of each chunk that was pulled last."""
+
+    def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
+        """Queue parts of an operation (which may be submitted in several batches) and send what credits allow."""
+        actions: list[Action] = []
+        if not operation.done:
+            self._operations.add(operation)
+        for part in parts:
+            part.operation = operation
+            lane = self._lanes[part_address(part)]
+            if lane.lost is not None:
+                self.fail(operation, lane.lost)
+                operation.release(part)
+                continue
+            match part:
+                case Push():
+                    lane.queue_push(part)
+                case Pull() if not operation.done:
+                    lane.queue_pull(part)
+                case Request() if not operation.done:
+                    actions.append(lane.send_request(part, now))
+        return actions + self._pump(self._lanes.values(), now)
+
+    def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
+        """Handle an answer. One that is late or repeated finds nothing that waits for it, and is dropped."""
+        lane = self._lanes.get(sender)
+        if lane is None:
+            raise ProtocolError(f"message from {sender}, which is not a server of this job")
+        match message:
+            case Values(entries=entries) if sender != SCHEDULER:
+                self._receive_values(lane, entries, frames, now)
+            case Ack(sequences=sequences):
+                for sequence in sequences:
+                    self._receive_answer(lane, sequence, (message, ()), now)
+            case Compared() | Declared() | State() | Status():
+                self._receive_answer(lane, message.sequence, (message, frames), now)
+            case Progress():
+                lane.notified_at, self._has_progress = now, True
+            case Again(sequence=sequence):
+                return lane.repeat_push(sequence)
+            case Failed(sequence=int(sequence)):
+                for operation in lane.operations_of(sequence, message.entries):
+                    self.fail(operation, message.failure.to_error())
+            case Failed():
+                lane.complaint = message.failure.text
+            case _:
+                raise ProtocolError(f"a worker received an unexpected {type(message).__name__} from {sender}")
+        return self._pump([lane], now)
+
+    def tick(self, now: float) -> list[Action]:
+        """End the operations whose deadline has passed, and forget what has ended."""
+        if self._has_progress:
+            self._extend_deadlines(now)
+        if late := [operation for operation in self._operations if operation.deadline <= now]:
+            waiting = {lane: lane.operations() for lane in self._lanes.values()}
+            for operation in late:
+                silent = [lane for lane, operations in waiting.items() if operation in operations]
+                self.fail(operation, self._timed_out(operation, silent, now))
+        if self._has_ended_parts:
+            self._forget_ended()
+        for lane in self._lanes.values():
+            lane.stretch()
+        return self._pump(self._lanes.values(), now)
+
+    def transfer(self) -> Transfer | None:
+        """Return the progress of the oldest operation that has made some."""
+        moving = (operation for operation in self._operations if operation.parts < operation.all_parts)
+        oldest = min(moving, key=lambda operation: operation.started, default=None)
+        if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # it only waits for other workers
+            return None
+        return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, QUIET)
+
+    def _extend_deadlines(self, now: float) -> None:
+        self._has_progress, self.extended_at = False, now
+        notified: dict[Operation, float] = {}
+        for lane in self._lanes.values():
+            for operation in lane.operations():
+                notified[operation] = min(notified.get(operation, now), lane.notified_at)
+        for operation in self._operations:
+            operation.extend(max(self.progressed_at, notified.get(operation, -math.inf)))
+
+    def _progressed(self, operation: Operation, now: float) -> None:
+        self.progressed_at, self._has_progress = now, True
+        operation.extend(now)
+
+    def unreachable(self, to: str, now: float) -> list[Action]:
+        """Reopen a broken connection. Any message in flight, in either direction, may have been lost."""
+        self._lanes[to].disconnected = True
+        return self._pump([self._lanes[to]], now)
+
+    def note_link(self, to: str, problem: str) -> bool:
+        """Record why a peer cannot be reached, '' if it can. Returns whether this is a new outage of a live peer."""
+        lane = self._lanes[to]
+        is_news = bool(problem) and not lane.link_problem and lane.lost is None
+        lane.link_problem = problem
+        return is_news
+
+    def fail(self, operation: Operation, error: KVStoreError) -> None:
+        """End an operation; its pulls and requests are forgotten at the next tick, its pushes are still delivered."""
+        operation.fail(error)
+        self._operations.discard(operation)
+        self._has_ended_parts = True
+
+    def fail_all(self, error: KVStoreError) -> None:
+        """End every operation, present and future, because the job is over for this worker."""
+        for lane in self._lanes.values():
+            lane.lost = error
+        for operation in list(self._operations):
+            self.fail(operation, error)
+        self._forget_ended()
+
+    def fail_server(self, server: int, error: KVStoreError) -> None:
+        """End every operation, present and future, that needs a server which is lost."""
+        if lane := self._lanes.get(server_address(server)):  # the number came over the network
+            lane.lost = lane.lost or error
+            for operation in lane.operations():
+                self.fail(operation, error)
+            self._forget_ended()
+
+    def _receive_values(self, lane: Lane, entries: Sequence[ValueEntry], frames: Sequence[Frame], now: float) -> None:
+        if len(entries) != len(frames):
+            raise ProtocolError(f"{len(entries)} values but {len(frames)} frames from {lane.address}")
+        fills: list[tuple[Pull, ValueEntry, Frame]] = []
+        for value, frame in zip(entries, frames, strict=True):
+            waiting = None if value.asked.rows is None else lane.sent_pull(value.asked)
+            if waiting is not None and not waiting.gather(value, frame):
+                self._progressed(waiting.operation, now)
+                continue
+            for pull in lane.take_pulls(value.asked, now):
+                chunk, lasts = (value.asked.key, value.asked.chunk), now - pull.operation.started > self._heartbeat
+                if lasts or self._versions.get(chunk) != value.version:
+                    self._progressed(pull.operation, now)
+                pull.operation.extend(now)
+                self._versions[chunk] = value.version
+                self.covered += pull.size
+                fills.append((pull, value, frame))
+        distinct = len({(value.asked.key, value.asked.chunk) for _, value, _ in fills}) == len(fills)
+        run = self._run if distinct and any(value.codec not in ("none", ROWS) for value in entries) else in_order
+        errors = run([partial(self._fill, *fill) for fill in fills])
+        for (pull, _, _), error in zip(fills, errors, strict=True):
+            if error is not None:
+                self.fail(pull.operation, error)
+            self._part_done(pull.operation)
+
+    def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | None:
+        if part.operation.done:
+            return None  # its caller has been told, and may use the memory for something else
+        try:
+            if self._timer is None:
+                part.take(value, frame)
+            else:
+                with self._timer(DECODE, part.entry.key, part.entry.round):
+                    part.take(value, frame)
+        except KVStoreError as error:
+            return error.fresh()
+        return None
+
+    def _receive_answer(self, lane: Lane, sequence: int, answer: Answer, now: float) -> None:
+        if request := lane.requests.pop(sequence, None):
+            request.answer = answer
+            self.covered += request.size
+            if request.size or request.frames or answer[1]:
+                self._progressed(request.operation, now)
+            self._part_done(request.operation)
+        for push in lane.acknowledge(sequence, now):
+            self._progressed(push.operation, now)
+            push.operation.release(push)
+            if self._timer is not None:
+                with self._timer(SEND, push.entry.key, push.entry.round):
+                    pass  # only records the time of the acknowledgement
+            self._part_done(push.operation)
+
+    def _part_done(self, operation: Operation) -> None:
+        operation.part_done()
+        if operation.done:
+            self._operations.discard(operation)
+
+    def _pump(self, lanes: Iterable[Lane], now: float) -> list[Action]:
+        """Return what these lanes may send now, and keep `push_seconds` up to date."""
+        actions = [action for lane in lanes for action in lane.pump(now)]
+        if self._pushing_since is not None:
+            self.push_seconds += max(now - self._pushing_since, 0.0)
+        self._pushing_since = now if any(lane.pushing for lane in self._lanes.values()) else None
+        return actions
+
+    def _forget_ended(self) -> None:
+        self._has_ended_parts = False
+        for lane in self._lanes.values():
+            lane.forget_ended()
+
+    def _timed_out(self, operation: Operation, silent: Sequence[Lane], now: float) -> OperationTimeoutError:
+        waited = now - operation.started
+        said = "".join(f"; {lane.address} rejected a message: {lane.complaint}" for lane in silent if lane.complaint)
+        said += "".join(f"; cannot reach {lane.address} at {lane.link_problem}" for lane in silent if lane.link_problem)
+        names = ", ".join(lane.address for lane in silent)
+        return OperationTimeoutError(
+            f"{operation.what} did not finish within {waited:.1f} s: no response yet from {names}{said} "
+            "(KVSTORE_TIMEOUT sets the limit; `gradkv status` lists the job's processes)",
+            rank=self._rank,
+        )

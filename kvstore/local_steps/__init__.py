@@ -1,0 +1,1 @@
+"""Local steps (DiLoCo) for arrays of any library."""

@@ -1,0 +1,236 @@
+"""Messages between workers and servers: values, optimizer and codec settings, and checkpoints."""
+
+from __future__ import annotations
+
+from kvstore.network.messages.rows import RowQuery
+from kvstore.terms import (
+    Bound,
+    Count,
+    Entry,
+    Failure,
+    Key,
+    Number,
+    OnStale,
+    PatientRequest,
+    Rank,
+    Seconds,
+    Shape,
+    Tagged,
+    WorkerRequest,
+)
+
+
+class PushEntry(Entry, frozen=True):
+    """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
+    `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
+    `failure`: why there is no payload: the round is void, unless an earlier message brought this push."""
+
+    key: Key
+    chunk: Count
+    round: Count
+    codec: str
+    meta: dict[str, Number | str] = {}
+    whole: bool = False
+    failure: Failure | None = None
+
+
+class ChunkEntry(Entry, frozen=True):
+    """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
+    `told`: a void round after it, up to `round`, is answered by Failed.
+    `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
+    `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`)."""
+
+    key: Key
+    chunk: Count
+    round: Count
+    epoch: Count
+    told: Count = 0
+    held: Bound = -1
+    digest: str = ""
+    rows: RowQuery | None = None
+
+
+class ValueEntry(Entry, frozen=True):
+    """A chunk's value as it was asked for, encoded like a pushed one. Its `version` changes whenever the value does.
+    `base`: the version to which the decoded payload is added; 0: it is the whole value.
+    Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros."""
+
+    asked: ChunkEntry
+    version: Count
+    codec: str = "none"
+    meta: dict[str, Number | str] = {}
+    base: Count = 0
+    digest: str = ""
+
+
+class KeyEntry(Entry, frozen=True):
+    """A key as one worker sees it at its `epoch`-th assignment, which follows `round` pushes of that worker.
+
+    `DistKey` in `kvstore/distributed/key.py` has the other fields. Rank 0 alone decides `on_one_server`, `first` and
+    `extrapolated`.
+    """
+
+    key: Key
+    shape: Shape
+    dtype: str
+    epoch: Count
+    sync: bool
+    average: bool = False
+    round: Count = 0
+    staleness: Bound = -1
+    on_stale: OnStale = OnStale.BLOCK
+    on_one_server: bool = False
+    first: Rank = 0
+    extrapolated: bool = False
+    row_sparse: bool = False
+
+
+class AssignEntry(KeyEntry, frozen=True):
+    """Overwrites a chunk of the key once `round` rounds are applied; the first assignment creates it.
+    With a `digest` the frame is empty: the value is zeros, or came in a `Supply`."""
+
+    chunk: Count = 0
+    digest: str = ""
+
+
+class DeclaredEntry(Entry, frozen=True):
+    """Rank 0's view of a key, with the latest `round` that this server has seen of it, and `WriteState.earlier`."""
+
+    definition: KeyEntry
+    round: Count
+    earlier: int | None = None
+
+
+class Push(WorkerRequest, frozen=True, kw_only=True, tag="push"):
+    """Encoded chunks, one frame each; answered by Ack on receipt, or once the others are nearly as far.
+
+    Chunks that cannot be accepted are named by a Failed before the Ack.
+    """
+
+    entries: list[PushEntry]
+
+
+class Pull(PatientRequest, frozen=True, kw_only=True, tag="pull"):
+    """Asks for chunks; answered by one or more `Values`, or Failed. `timeout`: seconds the server may wait."""
+
+    entries: list[ChunkEntry]
+
+
+class Values(Tagged, frozen=True, kw_only=True, tag="values"):
+    """Values of chunks, one frame per entry: raw little-endian, or as their entry says."""
+
+    entries: list[ValueEntry]
+
+
+class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
+    """Values to set, one raw frame per entry; answered by Ack when applied."""
+
+    entries: list[AssignEntry]
+
+
+class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
+    """Tells a server how this worker sees keys; answered by Declared or Failed. `life`: see `Start`.
+
+    With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
+    for that one, and are compared with it. With `enters`, a worker in the place of a lost one says that it pushes the
+    rounds after `round`.
+    """
+
+    entries: list[KeyEntry]
+    life: Count = 0
+    defines: bool = False
+    enters: bool = False
+
+
+class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
+    """The answer to `Declare`, with an entry for each of its keys."""
+
+    sequence: Count
+    entries: list[DeclaredEntry]
+
+
+class SetOptimizer(PatientRequest, frozen=True, kw_only=True, tag="set_optimizer"):
+    """The `turn`-th optimizer of this worker: rank 0's is installed, others' are compared. `spec`: JSON."""
+
+    turn: Count
+    spec: str
+    key: Key | None = None  # a row-sparse key whose own optimizer this is; turns are counted for each key
+
+
+class SetLearningRate(WorkerRequest, frozen=True, kw_only=True, tag="set_learning_rate"):
+    """A new learning rate and per-key multipliers (None: unchanged)."""
+
+    learning_rate: float | None = None
+    multipliers: dict[str, float] | None = None
+    key: Key | None = None  # as in `SetOptimizer`
+
+
+class SetCompression(WorkerRequest, frozen=True, kw_only=True, tag="set_compression"):
+    """The compression setting in force, as JSON, on which all ranks have agreed; payloads still say how they were
+    encoded. Answered by Ack when the server is ready for them. `flush`: where pulls are raw from now on, what they have
+    left out of sums joins the next one; else it is dropped."""
+
+    params: str
+    flush: bool = True
+
+
+class ReadState(WorkerRequest, frozen=True, kw_only=True, tag="read_state"):
+    """Asks for everything a server holds of one chunk; answered by State. `values`: value and master too.
+
+    The server first completes rounds that lack only pushes of workers that are out, and waits up to `timeout` seconds
+    for `round`.
+    """
+
+    key: Key
+    chunk: Count
+    values: bool = True
+    round: Count = 0
+    timeout: Seconds = 0.0
+
+
+class WriteState(WorkerRequest, frozen=True, kw_only=True, tag="write_state"):
+    """Sets everything a server holds of one chunk; frames as in State. `step` None: sets the value and nothing else.
+
+    `earlier`: the rounds of the whole training less those that this job has counted; below 0 after going back.
+    """
+
+    key: Key
+    chunk: Count
+    step: Count | None
+    names: list[str]
+    dtypes: list[str]
+    earlier: int | None = None
+
+
+class AnnounceSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="announce_snapshot"):
+    """A snapshot follows `round` of this job. A server passes this on to the other workers, and answers by Ack."""
+
+    round: Count
+
+
+class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"):
+    """Asks a server to write its part of a snapshot, which is called after `round`; answered by Ack when it is written.
+
+    `keys`: those of which it holds chunks; `rounds`: how often this worker has pushed each of them.
+    `with_model`: this worker writes one more part.
+    """
+
+    round: Count
+    keys: list[Key]
+    rounds: list[Count]
+    user_state: dict[str, int | float | str]
+    with_model: bool = False
+
+
+class State(Tagged, frozen=True, kw_only=True, tag="state"):
+    """Value, master and optimizer state of a chunk: one flat raw frame per name; `step`: updates so far, `round`: of
+    a synchronous key, rounds so far."""
+
+    sequence: Count
+    key: Key
+    chunk: Count
+    step: Count
+    names: list[str]
+    dtypes: list[str]
+    round: Count = 0
+    optimizer: str | None = None  # a row-sparse key's own, as JSON

@@ -1,0 +1,176 @@
+"""Messages between the scheduler and any process: joining, heartbeats, barriers and agreements."""
+
+from __future__ import annotations
+
+from kvstore.network.messages.broadcast import HeldEntry
+from kvstore.network.messages.gossip import Peer
+from kvstore.network.report import Report
+from kvstore.terms import (
+    Count,
+    Entry,
+    PatientRequest,
+    Rank,
+    Role,
+    Seconds,
+    Tagged,
+)
+
+
+class Gone(Entry, frozen=True):
+    """A process that is out: `lost` (died, `age` seconds after it was last heard of) or closed in good order.
+    `life`: how many processes had this rank before it. `replaced`: another one is on its way to this rank."""
+
+    role: Role
+    rank: Rank
+    lost: bool
+    age: float = 0.0
+    exit_code: int | None = None
+    life: Count = 0
+    replaced: bool = False
+
+
+class Register(Tagged, frozen=True, kw_only=True, tag="register"):
+    """First message of a worker or server, repeated until `Start` comes, and again when the scheduler was lost.
+
+    `endpoint`: where the process listens. `rank`: the wanted one, None for any. `settings`: of a gossip worker, JSON
+    of `GossipSettings`. A process that was part of the job before names that `job`, the `rank` and the `life` that it
+    had there (see `Start`), whether it `trains` (see `Beat`), and the last `round` in which it took part.
+    """
+
+    role: Role
+    endpoint: str = ""
+    rank: Rank | None = None
+    num_workers: Count
+    num_servers: Count
+    chunk_elements: Count
+    pid: Count = 0
+    host: str = ""
+    settings: str = ""
+    job: str = ""
+    round: Count = 0
+    life: Count = 0
+    trains: bool = False
+
+
+class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
+    """The job is not complete: what has registered so far and who is missing, for people."""
+
+    text: str
+
+
+class Start(Tagged, frozen=True, kw_only=True, tag="start"):
+    """The receiver is in the job: its rank, and where the servers listen, by rank.
+
+    `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `life`: how many processes
+    had this rank before, and were lost.
+
+    A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
+    begun, and from which worker it gets the model. There is no `source` for rank 0 at the start, nor for a worker that
+    comes back with its model.
+    """
+
+    job: str
+    rank: Rank
+    servers: list[str] = []
+    num_workers: Count = 0
+    settings: str = ""
+    round: Count = 0
+    source: Peer | None = None
+    min_workers: Count = 0
+    life: Count = 0
+
+
+class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
+    """Sign of life. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
+    `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only."""
+
+    trains: bool = False
+    holds_model: bool = False
+    report: Report | None = None
+
+
+class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
+    """Who is out. Sent on every change and in answer to every beat, so a lost one does no harm."""
+
+    gone: list[Gone] = []
+
+
+class Probe(Tagged, frozen=True, kw_only=True, tag="probe"):
+    """Asks nothing; that it can be sent shows that the connection stands (ZeroMQ's own heartbeats see to that)."""
+
+
+class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
+    """Data has moved, so those who wait get their timeouts again. Not answered.
+
+    A worker tells the scheduler, at most once in `every` seconds. The scheduler tells all processes as often, and each
+    server tells the workers whose requests it keeps waiting.
+    """
+
+    every: Seconds
+
+
+class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
+    """This process closes in good order; answered by `Ack`."""
+
+    sequence: Count
+    report: Report | None = None
+
+
+class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
+    """A launcher saw a process end. `replaced`: it starts another one in its place."""
+
+    role: Role
+    rank: Rank
+    code: int
+    replaced: bool = False
+    life: Count | None = None  # of a process that tells of itself: another may have its rank by now
+
+
+class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
+    """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
+    once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds.
+    `interrupted`: a signal is stopping the sender."""
+
+    run: Count = 0
+    code: int | None = None
+    leaves: bool = False
+    machine: str = ""
+    round_trip: float = 0.0
+    interrupted: bool = False
+
+
+class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):
+    """What `kvstore-server join` has to do. `text` is for people.
+
+    `run`: when this number changes, the worker is ended and, unless it is 0, another one is started, with this `rank`,
+    `local_rank` and `resume`; it has to be able to read `folder`. `signal`: for the worker, once.
+    `code`: no more orders follow. 0: the worker ends by itself; else it is ended, and this is the exit code.
+    """
+
+    run: Count = 0
+    rank: Rank | None = None
+    local_rank: Count = 0
+    resume: str = ""
+    folder: str = ""
+    signal: Count = 0
+    code: Count | None = None
+    text: str = ""
+
+
+class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
+    """The `turn`-th barrier of this worker; answered when every worker has called it."""
+
+    turn: Count
+
+
+class Agree(PatientRequest, frozen=True, kw_only=True, tag="agree"):
+    """The `turn`-th value of this worker for `topic`; answered by Ack if all ranks gave the same, else by Failed.
+
+    In a broadcast, `held` describes its keys and `beside` names the servers on its machine; the answer is `Compared`.
+    """
+
+    topic: str
+    turn: Count
+    value: str
+    held: list[HeldEntry] = []
+    beside: list[Rank] = []
