@@ -36,7 +36,7 @@ from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.config import read_config
 from kvstore.errors import ConfigError
-from kvstore.launchers.process_group import Meeting
+from kvstore.launchers.process_group import Rendezvous
 from kvstore.launchers.startup import start_timeout
 from kvstore.local_steps.outer import sync_interval
 
@@ -179,7 +179,7 @@ class LocalStepsHandle:
         assert self._local is not None
         if self._local.replica_size > 1:  # a replica saves together, but many scripts save in the main process only
             ranks, timeout = range(self._accelerator.num_processes), start_timeout(read_config(os.environ, ()))
-            Meeting("accelerator.save_state", None).values(ranks, timeout)
+            Rendezvous("accelerator.save_state", None).values(ranks, timeout)
         self._local.save_checkpoint(directory, self._state())
 
     def _load(self, directory: Path) -> None:

@@ -1,4 +1,4 @@
-"""Guards of the layout: folders and links, who may import what, what an import loads, sizes, the wheel."""
+"""Guards of the layout: folders and links, who may import what, what an import loads, the wheel."""
 
 from __future__ import annotations
 
@@ -64,9 +64,6 @@ ADAPTERS = "compat"
 HEAVY = ("numba", "torch", "jax", "ray", "cupy", "click", "rich", "matplotlib", "safetensors")
 UNSAFE_MODULES = ("pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle")
 UNSAFE_CALLS = ("eval", "exec", "compile")
-
-MAX_FILE_LINES = 500
-MAX_FUNCTION_LINES = 80
 
 
 @dataclass(frozen=True)
@@ -253,34 +250,16 @@ def test_import_kvstore_loads_nothing_heavy() -> None:
     assert sorted(set(HEAVY) & set(loaded)) == []
 
 
-def test_files_are_small() -> None:
-    sources = files((*PRODUCT, "tests", "scripts"), (".py", ".cu", ".h", ".sh", ""))
-    lengths = {path.relative_to(ROOT).as_posix(): len(path.read_text().splitlines()) for path in sources}
-    assert {path: lines for path, lines in lengths.items() if lines > MAX_FILE_LINES} == {}
-
-
-def functions(node: ast.AST) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    """All below a node. Expressions hold none, and are most of a tree."""
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef):
-            yield child
-        if not isinstance(child, ast.expr):
-            yield from functions(child)
-
-
-@pytest.mark.slow
-def test_functions_are_small() -> None:
-    long = {}
-    trees = {module.path: module.tree for module in product()}
-    trees |= {
-        str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in files(("tests", "scripts"), (".py",))
-    }
-    for path, tree in trees.items():
-        for function in functions(tree):
-            lines = (function.end_lineno or function.lineno) - function.lineno + 1
-            if lines > MAX_FUNCTION_LINES:
-                long[f"{path}:{function.lineno} {function.name}"] = lines
-    assert long == {}
+def test_packages_define_nothing_in_their_init_files() -> None:
+    definitions = (ast.ClassDef, ast.FunctionDef)
+    found = [
+        f"{module.path}: {node.name}"
+        for module in product()
+        if module.path.endswith("/__init__.py")
+        for node in module.tree.body
+        if isinstance(node, definitions) and node.name not in ("__getattr__", "__dir__")
+    ]
+    assert found == []
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ def node_name() -> str:
     return f"{this_machine()} {os.environ.get('GROUP_RANK') or os.environ.get('NODE_RANK') or 0}"
 
 
-class Meeting:
+class Rendezvous:
     """Processes tell each other one JSON value. All of them hold their meetings on a topic in the same order."""
 
     def __init__(self, topic: str, value: Any) -> None:
@@ -64,15 +64,15 @@ class Meeting:
         return [name for name in names if not self.store.check([name])]
 
 
-def introduce() -> Meeting:
+def introduce() -> Rendezvous:
     """Say where this process runs. Every process calls it once for each job, also those that will not be workers."""
-    return Meeting("kvstore.create", [node_name(), socket.gethostname()])
+    return Rendezvous("kvstore.create", [node_name(), socket.gethostname()])
 
 
 class ProcessGroup:
     """See `Adapter`. The job's workers are the processes with the given ranks, in that order."""
 
-    def __init__(self, introduction: Meeting, ranks: Sequence[int], timeout: float) -> None:
+    def __init__(self, introduction: Rendezvous, ranks: Sequence[int], timeout: float) -> None:
         """Wait until these processes have called `introduce`. Raises JoinError."""
         from torch.distributed import get_rank
 

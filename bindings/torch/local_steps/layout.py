@@ -32,7 +32,7 @@ from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.launchers.guard import GUEST_MARK
-from kvstore.launchers.process_group import Meeting, ProcessGroup, introduce, node_name, rank_and_size
+from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, node_name, rank_and_size
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, find_adapter, separate_job, start_timeout
 from kvstore.store import KVStore
 
@@ -141,21 +141,21 @@ class Layout:
                 "a sharded model needs one job for each shard, which LocalSteps starts itself: launch all processes "
                 "with torchrun, pass no store, and do not call kvstore.create before"
             )
-        meeting = Meeting("LocalSteps", [node_name(), _worker_name()])
+        rendezvous = Rendezvous("LocalSteps", [node_name(), _worker_name()])
         if rank == 0:  # it is a worker in any case, and the job should not wait for it
             self.store = open_store(kvstore)
         spanning = [ddp for ddp in found if len(wrappers.ranks_of(ddp)) == size]
-        if spanning and not _all_came(meeting, size):
+        if spanning and not _all_came(rendezvous, size):
             log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
             self._known.update(found)
             self._join_as_worker(kvstore)
             return
-        names = {name for _, name in meeting.values(range(size), 0)} if spanning else {None}
+        names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
         if len(names) > 1 or None in names:
             self._join_as_worker(kvstore)
             if self.count == size:
                 self._replicas = split(
-                    [node for node, _ in meeting.values(range(size), _timeout())], self._replica_size
+                    [node for node, _ in rendezvous.values(range(size), _timeout())], self._replica_size
                 )
             return
         if self._replica_size not in (None, size):
@@ -172,8 +172,8 @@ class Layout:
         path = config.resume or config.snapshot_dir
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
         per_process = bool(rank == 0 and path and 1 < len(own) < size and saved_by_more(path, size - 1))
-        meeting = Meeting("LocalSteps", [node_name(), own, per_process])
-        nodes, groups, flags = zip(*meeting.values(range(size), start_timeout(config)), strict=True)
+        rendezvous = Rendezvous("LocalSteps", [node_name(), own, per_process])
+        nodes, groups, flags = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
         if len(own) == size:
             replicas = split(nodes, self._replica_size)
         else:
@@ -254,14 +254,14 @@ def _timeout() -> float:
     return start_timeout(read_config(os.environ, ()))
 
 
-def _all_came(meeting: Meeting, size: int) -> bool:
+def _all_came(rendezvous: Rendezvous, size: int) -> bool:
     """Whether every process creates LocalSteps. A script may do so in one process per machine, and broadcast itself."""
-    came = not meeting.missing([str(rank) for rank in range(size)], _timeout())
-    if came and meeting.store.compare_set("came", "", "all") != b"all":
+    came = not rendezvous.missing([str(rank) for rank in range(size)], _timeout())
+    if came and rendezvous.store.compare_set("came", "", "all") != b"all":
         raise ConfigError(
             "this process created LocalSteps after the others had stopped waiting for it: raise KVSTORE_JOIN_TIMEOUT"
         )
-    return came or meeting.store.compare_set("came", "", "some") == b"all"
+    return came or rendezvous.store.compare_set("came", "", "some") == b"all"
 
 
 def _check_sharded(replicas: list[list[int]], config: Config) -> None:
