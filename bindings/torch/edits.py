@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.parameters import Parameters, as_stored
+from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
@@ -36,7 +36,7 @@ _WATCHING: set[weakref.ref[Edits]] = set()
 class _Track:
     """The fingerprint of one tensor, and its changes by optimizers: in the last step, this window and the last one."""
 
-    mark: Tensor
+    fingerprint: Tensor
     step: Tensor
     window: Tensor
     last_window: Tensor
@@ -53,77 +53,87 @@ class _Track:
 
 
 class Edits:
-    """Finds jumps in the trained parameters: edits too large to count as training.
+    """Detects external updates of the trained parameters: edits too large to count as training.
 
-    Small edits, such as clamping or applying a mask after each step, are part of training. An edit is a jump if it is
-    twice as large as the tensor's movement over a window of steps. An edit of most tensors at once, such as a rollback,
-    only has to be twice as large as one step in one of them.
+    Small edits, such as clamping or applying a mask after each step, are part of training. An edit is an external
+    update if it is twice as large as the tensor's movement over a window of steps. An edit of most tensors at once,
+    such as a rollback, only has to be twice as large as one step in one of them.
     """
 
-    def __init__(self, parameters: Parameters, resumed: bool = False) -> None:
-        """In a `resumed` job, jumps before the first step are undone: the script repeats what it did at its start."""
+    def __init__(self, parameters: Parameters, resumed: bool = False, enabled: bool = True) -> None:
+        """Args:
+            resumed: undo external updates before the first step, where the script repeats what it did at its start.
+            enabled: the bindings' `detect_edits`. If False, no weight is read and no update is ever reported.
+        """  # fmt: skip
         self._parameters = parameters
+        self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
-        self._on_jump: Callable[[dict[str, Tensor]], object] | None = None
-        self.strangers: list[Tensor] = []
+        self._on_update: Callable[[dict[str, Tensor]], object] | None = None
+        self.untracked: list[Tensor] = []
         """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
-        self._jumps: dict[str, None] = {}
+        self._updates: dict[str, None] = {}
         self._since_whole = RECURRING
-        self._resumed = {name: as_stored(t).to("cpu", copy=True) for name, t in parameters.tensors.items() if resumed}
+        resumed_values = parameters.tensors if resumed and enabled else {}
+        self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
         self.accept(parameters.tensors)
 
-    def watch_optimizers(self, on_jump: Callable[[dict[str, Tensor]], object] | None = None) -> None:
-        """Look for jumps before each step of an optimizer that has some of the parameters, while this object lives.
+    def watch_optimizers(self, on_update: Callable[[dict[str, Tensor]], object] | None = None) -> None:
+        """Call `detect` before each step of an optimizer that has some of the parameters, while this object lives.
 
-        `on_jump` gets the tensors at once, before the step changes them.
+        `on_update` gets the tensors at once, before the step changes them.
         """
-        self._on_jump = on_jump
+        self._on_update = on_update
         _register_hooks()
         _WATCHING.add(weakref.ref(self, _WATCHING.discard))
 
     def accept(self, names: Iterable[str]) -> None:
         """Take the current values of these parameters as known; call it after writing to them."""
         tensors = self._parameters.tensors
-        for name in names:
-            mark, track = fingerprint(tensors[name]), self._tracks.get(name)
-            if track is not None and _comparable(track.mark, mark):
-                track.mark = mark
+        for name in names if self._enabled else ():
+            current, track = fingerprint(tensors[name]), self._tracks.get(name)
+            if track is not None and _comparable(track.fingerprint, current):
+                track.fingerprint = current
             else:
-                self._tracks[name] = _Track(mark, *(torch.zeros_like(mark) for _ in range(3)))
+                self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
 
-    def look(self, names: Iterable[str]) -> list[str]:
-        """Compare these parameters with their known values; return those that jumped, and note them for `take`."""
+    def detect(self, names: Iterable[str]) -> list[str]:
+        """Compare these parameters with their known values; return the external updates, and note them for `take`."""
+        if not self._enabled:
+            return []
         tensors = self._parameters.tensors
-        marks = {name: fingerprint(tensors[name]) for name in names}
-        for name, mark in list(marks.items()):
+        found = {name: fingerprint(tensors[name]) for name in names}
+        for name, current in list(found.items()):
             track = self._tracks.get(name)
             if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
                 self.accept([name])
-                del marks[name]
-            elif not _comparable(track.mark, mark):
-                track.mark, track.step = track.mark.to(mark), track.step.to(mark)
-                track.window, track.last_window = track.window.to(mark), track.last_window.to(mark)
-        sizes = norms([mark - self._tracks[name].mark for name, mark in marks.items()])
-        edited = {name: size for name, size in zip(marks, sizes, strict=True) if size}
-        for name, mark in marks.items():
-            self._tracks[name].mark = mark
-        jumps = self._undone_if_resumed(self._large(edited, len(marks)) if edited else [], marks)
-        self._jumps |= dict.fromkeys(jumps)
-        if jumps and self._on_jump is not None:
-            self._on_jump({name: as_stored(tensors[name]) for name in jumps})
-        return jumps
+                del found[name]
+            elif not _comparable(track.fingerprint, current):
+                track.fingerprint, track.step = track.fingerprint.to(current), track.step.to(current)
+                track.window, track.last_window = track.window.to(current), track.last_window.to(current)
+        sizes = norms([current - self._tracks[name].fingerprint for name, current in found.items()])
+        edited = {name: size for name, size in zip(found, sizes, strict=True) if size}
+        for name, current in found.items():
+            self._tracks[name].fingerprint = current
+        updates = self._undone_if_resumed(self._large(edited, len(found)) if edited else [], found)
+        self._updates |= dict.fromkeys(updates)
+        if updates and self._on_update is not None:
+            self._on_update({name: as_stored(tensors[name]) for name in updates})
+        return updates
 
-    def marks(self) -> dict[str, Tensor]:
+    look = detect  # TEMPORARY
+    strangers = property(lambda self: self.untracked)  # TEMPORARY
+
+    def fingerprints(self) -> dict[str, Tensor]:
         """Return the fingerprints of the known values."""
-        return {name: track.mark for name, track in self._tracks.items()}
+        return {name: track.fingerprint for name, track in self._tracks.items()}
 
     def take(self) -> list[str]:
-        """Return the parameters that jumped since the last call."""
-        jumps, self._jumps = self._jumps, {}
-        return [name for name in jumps if name in self._parameters.tensors]
+        """Return the parameters with an external update since the last call."""
+        updates, self._updates = self._updates, {}
+        return [name for name in updates if name in self._parameters.tensors]
 
     def trust_next_edit(self) -> None:
-        """Do not undo jumps in a resumed job: the user is restoring a checkpoint on purpose."""
+        """Do not undo external updates in a resumed job: the user is restoring a checkpoint on purpose."""
         self._resumed = {}
 
     def optimized(self) -> list[str]:
@@ -138,14 +148,14 @@ class Edits:
             track.last_window, track.window = track.window, torch.zeros_like(track.window)
 
     def before_step(self, optimizer: torch.optim.Optimizer, names: Sequence[str]) -> None:
-        self.strangers = self._parameters.strangers(optimizer)
-        self.look(names)
+        self.untracked = self._parameters.untracked(optimizer)
+        self.detect(names)
 
     def after_step(self, names: Sequence[str]) -> None:
         self._since_whole += 1
-        for name in names:
-            track, mark = self._tracks[name], fingerprint(self._parameters.tensors[name])
-            track.step, track.mark, track.steps = mark - track.mark, mark, track.steps + 1
+        for name in names if self._enabled else ():
+            track, current = self._tracks[name], fingerprint(self._parameters.tensors[name])
+            track.step, track.fingerprint, track.steps = current - track.fingerprint, current, track.steps + 1
             track.window = track.window + track.step
 
     def names_in(self, optimizer: torch.optim.Optimizer) -> list[str]:
@@ -153,9 +163,9 @@ class Edits:
         return [known[id(t)] for group in optimizer.param_groups for t in group["params"] if id(t) in known]
 
     def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
-        """Return the jumps among edits of these sizes. Replacing NaN by numbers is one, and the reverse is not."""
+        """Return the external updates among edits of these sizes. Replacing NaN by numbers is one, the reverse not."""
         tracks = [self._tracks[name] for name in edited]
-        scales = iter(norms([part for t in tracks for part in (t.mark, t.step, t.window, t.last_window)]))
+        scales = iter(norms([part for t in tracks for part in (t.fingerprint, t.step, t.window, t.last_window)]))
         real, above_window, above_step = [], [], False
         for (name, size), track in zip(edited.items(), tracks, strict=True):
             value, step, window, last_window = (next(scales) for _ in range(4))
@@ -170,9 +180,9 @@ class Edits:
         recurring, self._since_whole = self._since_whole < RECURRING, 0
         return above_window if recurring else real
 
-    def _undone_if_resumed(self, jumps: list[str], compared: Iterable[str]) -> list[str]:
+    def _undone_if_resumed(self, updates: list[str], compared: Iterable[str]) -> list[str]:
         saved = {name: self._resumed.pop(name) for name in compared if name in self._resumed}
-        if undone := [name for name in jumps if name in saved]:
+        if undone := [name for name in updates if name in saved]:
             for name in undone:
                 as_stored(self._parameters.tensors[name].data).copy_(saved[name])
             self.accept(undone)
@@ -180,23 +190,24 @@ class Edits:
                 "%d parameters, such as %r, were modified before the first step of a resumed job, and are reset to "
                 "the job's values. Load initial weights before creating the binding", len(undone), undone[0],
             )  # fmt: skip
-        return [name for name in jumps if name not in saved]
+        return [name for name in updates if name not in saved]
 
 
 class FrozenEdits:
     """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
 
-    def __init__(self, tensors: Mapping[str, Tensor]) -> None:
-        self._marks = _frozen_marks(tensors)
+    def __init__(self, tensors: Mapping[str, Tensor], enabled: bool = True) -> None:
+        self._enabled = enabled
+        self._known = self._fingerprints_of(tensors)
         self._changed: set[str] = set()
 
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
-        before, self._marks = self._marks, _frozen_marks(tensors)
-        kept = [name for name, mark in self._marks.items() if name in before and before[name].shape == mark.shape]
-        sizes = norms([self._marks[name] - before[name].to(self._marks[name]) for name in kept])
-        values = norms([self._marks[name] for name in kept])
-        changed = set(self._marks) - set(kept)
+        before, self._known = self._known, self._fingerprints_of(tensors)
+        kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
+        sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
+        values = norms([self._known[name] for name in kept])
+        changed = set(self._known) - set(kept)
         for name, size, value in zip(kept, sizes, values, strict=True):
             # Merging an adapter and unmerging it again rounds twice.
             if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
@@ -205,7 +216,22 @@ class FrozenEdits:
         return {name: tensor for name, tensor in tensors.items() if name in new}
 
     def accept(self, tensors: Mapping[str, Tensor]) -> None:
-        self._marks |= _frozen_marks(tensors)
+        self._known |= self._fingerprints_of(tensors)
+
+    def _fingerprints_of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {
+            name: fingerprint(tensor)
+            for name, tensor in tensors.items()
+            if self._enabled and type(tensor) is torch.nn.Parameter and tensor.is_floating_point()
+            if not tensor.is_meta
+        }
+
+
+def check_switch(detect_edits: object) -> bool:
+    """Return a binding's `detect_edits`. Raise ParameterError unless it is a bool."""
+    if not isinstance(detect_edits, bool):
+        raise refused("detect_edits", repr(detect_edits), "True or False")
+    return detect_edits
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
@@ -225,16 +251,8 @@ def norms(tensors: Sequence[Tensor]) -> list[float]:
     """Return the norms, with one wait for the device."""
     if not tensors:
         return []
-    found: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
-    return found
-
-
-def _frozen_marks(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    return {
-        name: fingerprint(tensor)
-        for name, tensor in tensors.items()
-        if type(tensor) is torch.nn.Parameter and tensor.is_floating_point() and not tensor.is_meta
-    }
+    sizes: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
+    return sizes
 
 
 def _comparable(first: Tensor, second: Tensor) -> bool:

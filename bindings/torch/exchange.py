@@ -114,7 +114,7 @@ class GradientExchange:
                 return
             self._check_hooks()
             self._check_unchanged()
-            self._parameters.check_fixed()
+            self._parameters.check_frozen()
             for name in [name for name, (_, handle) in self._sent.items() if handle is None]:
                 self._ready[name], _ = self._sent.pop(name)  # Ctrl-C came between `_take` and `_send`
             for name in self._parameters.tensors:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from typing import Any, TypeAlias
 
 import torch
-from kvstore.errors import ArrayError, ConfigError, NotSupportedError, ParameterError
+from kvstore.errors import ArrayError, ConfigError, NotSupportedError, ParameterError, nearest_first
 from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -16,6 +18,12 @@ _STORED = frozenset(getattr(torch, name) for name in DTYPES)
 
 Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 """A module, a mapping, or an iterable of tensors, of (name, tensor) pairs or of an optimizer's parameter groups."""
+
+Exclude: TypeAlias = Iterable[str | nn.Module | Tensor] | str | nn.Module | Tensor | None
+"""Tensors that belong to one rank: names of parameters or submodules, shell patterns, modules or parameters."""
+
+_WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
+"""What DDP and `torch.compile` put in front of a model's names."""
 
 
 @dataclass
@@ -31,16 +39,55 @@ class Change:
     """New frozen parameters and buffers that came with the change, such as the mask of a pruned layer."""
 
 
+class Exclusion:
+    """Selects the tensors that belong to one rank: those given in `exclude`, and those that DDP is told to ignore."""
+
+    def __init__(self, exclude: Exclude = None) -> None:
+        """Raise ParameterError if `exclude` has an item of another type."""
+        several = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
+        self._items: list[Any] = [] if exclude is None else list(exclude) if several else [exclude]
+        for item in self._items:
+            if not isinstance(item, str | nn.Module | Tensor):
+                raise refused("exclude", repr(item), "names, shell patterns such as 'tables.*', modules or parameters")
+
+    def check(self, source: Source) -> None:
+        """Raise ParameterError if an item of `exclude` selects no tensor of `source`."""
+        named = _all_names(source)
+        for item in self._items:
+            if _selected(item, named):
+                continue
+            if isinstance(item, str):
+                near = ", ".join(map(repr, nearest_first(item, [name for name, _ in named])[:3]))
+                raise refused("exclude", f"{item!r}, which matches nothing", f"names or patterns such as {near}")
+            raise refused("exclude", f"a {type(item).__name__} that is not in the model", "parts of the model")
+
+    def select(self, source: Source) -> set[int]:
+        """Return the `id` of each excluded tensor of `source`."""
+        named = _all_names(source)
+        ignored = {
+            f"{path}.{name}" if path else name
+            for path, module in (source.named_modules() if isinstance(source, nn.Module) else ())
+            for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+        }
+        found = {id(tensor) for name, tensor in named if name in ignored or getattr(tensor, "_ddp_ignored", False)}
+        return found.union(*(_selected(item, named) for item in self._items))
+
+
 class Parameters:
     """A model's tensors by name. Shared (tied) tensors count once, under their first name.
 
     `tensors` holds those that are trained; `frozen` holds those that need no gradient, and a module's buffers. A
     parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step. One that is frozen
-    later stays in `tensors`.
+    later stays in `tensors`. Those that belong to one rank are only in `excluded`; see `Exclusion`.
     """
 
-    def __init__(self, source: Source) -> None:
-        """Raise ParameterError: nothing to train, a name that occurs twice, or something that is no tensor."""
+    def __init__(self, source: Source, exclude: Exclude = None) -> None:
+        """Raise ParameterError: nothing to train, a duplicate name, an object that is no tensor, or a bad `exclude`."""
+        source = list(source) if isinstance(source, Iterator) else source
+        self._exclusion = Exclusion(exclude)
+        self._exclusion.check(source)
+        self.excluded: dict[str, Tensor] = {}
+        """Parameters and buffers that are neither broadcast nor averaged."""
         self.tensors: dict[str, Tensor] = {}
         self.frozen: dict[str, Tensor] = {}
         self.names: dict[int, str] = {}
@@ -62,15 +109,21 @@ class Parameters:
         source = list(source) if isinstance(source, Iterator) else source
         tensors: dict[str, Tensor] = {}
         frozen: dict[str, Tensor] = {}
-        seen: set[int] = set()
+        excluded: dict[str, Tensor] = {}
+        seen, per_rank = set[int](), self._exclusion.select(source)
         for name, tensor in named_tensors(source):
             if id(tensor) in seen:
                 continue
-            if name in tensors or name in frozen:
+            if name in tensors or name in frozen or name in excluded:
                 raise refused(name, "a name that occurs twice", "distinct names")
             seen.add(id(tensor))
+            if id(tensor) in per_rank:
+                excluded[name] = tensor
+                continue
             starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
             (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
+        if not tensors and any(tensor.requires_grad for tensor in excluded.values()):
+            raise refused("exclude", "all trained parameters", "at least one that the ranks share")
         if not tensors:
             raise refused("params", "no tensor that requires a gradient", "at least one")
         forms = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
@@ -84,7 +137,7 @@ class Parameters:
         )
         self._former.update((old, True) for old in gone.values())
         self.source: Source = source
-        self.tensors, self._forms = tensors, forms
+        self.tensors, self._forms, self.excluded = tensors, forms, excluded
         self.names = {id(tensor): name for name, tensor in tensors.items()}
         self.frozen.clear()  # others hold this mapping
         self.frozen.update(frozen)
@@ -98,14 +151,15 @@ class Parameters:
         """Whether a trained tensor has the shape and dtype that it had at the last `refresh`."""
         return (self.tensors[name].shape, self.tensors[name].dtype) == self._forms[name]
 
-    def strangers(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
+    def untracked(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
         """Return the tensors that an optimizer is about to update, and that have never been among these."""
+        excluded = set(map(id, self.excluded.values()))
         return [
             tensor
             for group in optimizer.param_groups
             for tensor in group["params"]
             if id(tensor) not in self.names and tensor.requires_grad and tensor.grad is not None
-            if tensor not in self._former
+            if id(tensor) not in excluded and tensor not in self._former
         ]
 
     def gradient(self, name: str) -> Tensor:
@@ -130,7 +184,7 @@ class Parameters:
         return tensor.grad
 
     def gradients(self) -> dict[str, Tensor]:
-        self.check_fixed()
+        self.check_frozen()
         return {name: self.gradient(name) for name in self.tensors}
 
     def versions(self) -> dict[str, tuple[int, int]]:
@@ -140,7 +194,7 @@ class Parameters:
         """
         return {name: (tensor.data_ptr(), tensor._version) for name, tensor in self.tensors.items()}
 
-    def check_fixed(self) -> None:
+    def check_frozen(self) -> None:
         """Refuse a parameter that was unfrozen later: its gradient is not exchanged, so the ranks would diverge."""
         for name, tensor in self.frozen.items():
             if tensor.requires_grad and tensor.is_leaf:
@@ -180,6 +234,25 @@ def named_tensors(source: Source) -> list[tuple[str, Tensor]]:
         if not isinstance(tensor, Tensor):
             raise refused(name, type(tensor).__name__, "a tensor")
     return named
+
+
+def _all_names(source: Source) -> list[tuple[str, Tensor]]:
+    """Like `named_tensors`, but a tied tensor appears under each of its names."""
+    if isinstance(source, nn.Module):
+        return [*source.named_parameters(remove_duplicate=False), *source.named_buffers(remove_duplicate=False)]
+    return named_tensors(source)
+
+
+def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -> set[int]:
+    """Return the `id` of each tensor in `named` that one item of `exclude` selects."""
+    if not isinstance(item, str):
+        return {id(tensor) for _, tensor in named_tensors(item)} & {id(tensor) for _, tensor in named}
+    return {
+        id(tensor)
+        for name, tensor in named
+        for form in (name, _WRAPPER_PREFIX.sub("", name))
+        if fnmatchcase(form, item) or fnmatchcase(form, f"{item}.*")
+    }
 
 
 def is_sharded(tensor: Tensor) -> bool:

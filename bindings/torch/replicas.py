@@ -20,14 +20,14 @@ from torch import Tensor
 log = logging.getLogger("kvstore")
 
 WINDOW = 100
-"""Steps between two looks at the frozen parameters, and over which `Edits` measures how far training moves."""
+"""Steps between two checks of the frozen parameters, and over which `Edits` measures how far training moves."""
 
 
 class Replicas:
     """For bindings whose optimizer runs on every worker, where nothing else would bring edited weights together."""
 
     def __init__(self, store: KVStore, parameters: Parameters, frozen: Mapping[str, Tensor]) -> None:
-        """`frozen`: the model's other tensors. The mapping is read again at each look."""
+        """`frozen`: the model's other tensors. The mapping is read again at each check."""
         self._store, self._parameters, self._frozen = store, parameters, frozen
         self._steps = 0
         self._edits: Edits | None = None
@@ -51,12 +51,12 @@ class Replicas:
         """Call it within the optimizer's step, once gradients are exchanged. Raises as `reconcile`."""
         if self._edits is None:
             return
-        jumped = {name: self._parameters.tensors[name] for name in self._edits.take()}
-        if jumped or self._steps % WINDOW == 0:
+        updated = {name: self._parameters.tensors[name] for name in self._edits.take()}
+        if updated or self._steps % WINDOW == 0:
             frozen = self._frozen_edits.changed(self._frozen)
-            reconcile(self._store, jumped | frozen)
+            reconcile(self._store, updated | frozen)
             self._frozen_edits.accept(frozen)
-            self._edits.accept(jumped)
+            self._edits.accept(updated)
         self._steps += 1
         if self._steps % WINDOW == 0:
             self._edits.end_window()
@@ -90,17 +90,17 @@ class StoredWeights:
     def exchange(self, gradients: Mapping[str, Tensor]) -> None:
         """Give the store the weights that rank 0 edited, then push the gradients and pull the new weights."""
         store, tensors = self._keys.store, self._parameters.tensors
-        before = self._edits.marks()
-        jumped = set(self._edits.look(tensors))
+        before = self._edits.fingerprints()
+        updated = set(self._edits.detect(tensors))
         now = self._parameters.versions()
-        edited = {name: tensors[name] for name in now if name in jumped or now[name] != self._versions[name]}
+        edited = {name: tensors[name] for name in now if name in updated or now[name] != self._versions[name]}
         tables = self._parameters.sparse
         if not store.type.endswith("_async"):  # other ranks pull only touched rows, and would miss rank 0's edit
-            reconcile(store, {name: tensor for name, tensor in edited.items() if name in jumped and name in tables})
+            reconcile(store, {name: tensor for name, tensor in edited.items() if name in updated and name in tables})
         self._stale |= tables & edited.keys()
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
-        loaded = self._edits.marks()
+        loaded = self._edits.fingerprints()
         try:
             if not tables.isdisjoint(gradients):
                 self._exchange_rows(gradients)
@@ -109,7 +109,7 @@ class StoredWeights:
         finally:
             self.accept(tensors)
         if not self._warned:
-            self._warn_of_dropped([name for name in gradients if name in jumped], before, loaded)
+            self._warn_of_dropped([name for name in gradients if name in updated], before, loaded)
         if self._steps % WINDOW == 0 and not store.type.endswith("_async"):
             frozen = self._frozen_edits.changed(self._parameters.frozen)
             reconcile(store, frozen)
@@ -133,7 +133,7 @@ class StoredWeights:
 
     def _warn_of_dropped(self, names: list[str], before: Mapping[str, Tensor], loaded: Mapping[str, Tensor]) -> None:
         """Warn if a large edit was overwritten by the pull, which happens where rank 0 has not made the same."""
-        pulled = self._edits.marks()
+        pulled = self._edits.fingerprints()
         for name in names if self._keys.store.rank else ():
             old = before[name].to(loaded[name])
             value, edit, lost = norms([old, loaded[name] - old, pulled[name] - loaded[name]])

@@ -169,9 +169,9 @@ class Trainer:
         """
         optimizer = self._torch_optimizer("allreduce_grads")
         self._follow_model()
-        if strangers := self._parameters.strangers(optimizer):
+        if untracked := self._parameters.untracked(optimizer):
             raise ConfigError(
-                f"the optimizer has a new parameter of shape {tuple(strangers[0].shape)} that is not in the Trainer's "
+                f"the optimizer has a new parameter of shape {tuple(untracked[0].shape)} that is not in the Trainer's "
                 "params: pass the Trainer a module that contains it, on every rank"
             )
         scale_gradients(self._parameters.tensors.values(), 1.0)

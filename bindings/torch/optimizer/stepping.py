@@ -146,9 +146,9 @@ class Stepping:
         return averaging
 
     def _check_model(self) -> None:
-        if strangers := self._parameters.strangers(self.optimizer):
+        if untracked := self._parameters.untracked(self.optimizer):
             raise ConfigError(
-                f"the wrapped optimizer has a new parameter of shape {tuple(strangers[0].shape)}, whose gradient is "
+                f"the wrapped optimizer has a new parameter of shape {tuple(untracked[0].shape)}, whose gradient is "
                 f"not exchanged: call add_param_group on the DistributedOptimizer, or create a new one, on every rank"
             )
         self._replicas.check()

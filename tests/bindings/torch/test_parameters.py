@@ -50,3 +50,49 @@ def test_sources_that_cannot_be_trained() -> None:
         Parameters([("w", parameter(1)), ("w", parameter(1))])
     with pytest.raises(ParameterError, match="w: got float"):
         Parameters({"w": 0.5})
+
+
+def sharded_model():
+    return torch.nn.ModuleDict({"dense": torch.nn.Linear(2, 2), "tables": torch.nn.Sequential(torch.nn.BatchNorm1d(2))})
+
+
+@pytest.mark.parametrize(
+    "exclude",
+    [
+        lambda net: "tables",
+        lambda net: ["tab*"],
+        lambda net: net["tables"],
+        lambda net: [*net["tables"].parameters(), "*.running_*", "tables.0.num_batches_tracked"],
+    ],
+)
+def test_excluded_tensors_are_neither_trained_nor_frozen(exclude):
+    net = sharded_model()
+    found = Parameters(net, exclude(net))
+    assert list(found.tensors) == ["dense.weight", "dense.bias"] and not found.frozen
+    assert list(found.excluded) == [name for name in net.state_dict() if name.startswith("tables")]
+    assert found.refresh() is None
+    net["tables"][0].weight.grad = torch.ones(2)
+    assert not found.untracked(torch.optim.SGD(net.parameters()))
+
+
+def test_tensors_that_ddp_ignores_are_excluded():
+    net = sharded_model()
+    net._ddp_params_and_buffers_to_ignore = ["dense.bias"]
+    wrapper = torch.nn.ModuleDict({"module": net})
+    assert list(Parameters(wrapper, "tables.0.bias").excluded) == ["module.dense.bias", "module.tables.0.bias"]
+    torch.nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["dense.weight"])
+    assert list(Parameters(net.named_parameters()).excluded) == ["dense.weight"]
+
+
+@pytest.mark.parametrize(
+    ("exclude", "text"),
+    [
+        ("table", "'table', which matches nothing"),
+        (torch.nn.Linear(1, 1), "a Linear that is not in the model"),
+        ([3], "exclude: got 3"),
+        ("*", "all trained parameters"),
+    ],
+)
+def test_a_bad_exclude_is_refused(exclude, text):
+    with pytest.raises(ParameterError, match=text):
+        Parameters(sharded_model(), exclude)
