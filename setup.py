@@ -20,4 +20,4 @@ DEMO = "kvstore.compat.scripts.training"  # the program of `kvstore-server demo`
 packages.append(DEMO)
 package_dir[DEMO] = "scripts/training"
 
-setup(packages=packages, package_dir=package_dir)
+setup(packages=packages, package_dir=package_dir, py_modules=["gradkv"])

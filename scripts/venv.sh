@@ -4,15 +4,15 @@
 #   ROOT                 the repository's root, absolute
 #   VENV                 its virtual environment, $ROOT/.venv
 #   make_venv EXTRA...   installs the package with these extras of pyproject.toml; does nothing where they are up to date
-#   make_empty_venv      creates the environment, unless there is one
-#   pip_install ...      runs pip with these arguments and shows that it works; with WITH_UV=1 it tries the environment's uv first
-#   install_torch        installs PyTorch's CPU build, unless there is a PyTorch
+#   make_test_venv       installs what the quick tests need, with PyTorch's CPU build unless there is a PyTorch
+#   pip_install ...      installs with the environment's uv if it has one, or else with pip, and shows that it works
 #   find_compiler        exports CXX and CC: the paths of a C++ and a C compiler, without arguments
 #
 # The interpreter is $PYTHON where that is set, else the first usable one of 3.11 or later on PATH.
 
 ROOT="$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/.." && pwd -P)"
 VENV="$ROOT/.venv"
+TORCH_VERSION=2.13.0 # a release that does not change under the tests
 unset PYTHONDONTWRITEBYTECODE # else every process compiles every module anew
 
 # A name on PATH may be a stub that does not run, and Debian ships Pythons without ensurepip: try, do not trust.
@@ -39,7 +39,7 @@ _stamp() {
     cksum <"$ROOT/setup.py"
 }
 
-make_empty_venv() {
+_make_empty_venv() {
     local python
     # pip is the last thing that venv makes; python is a link that dangles once its interpreter is removed.
     if [[ ! -x "$VENV/bin/python" || ! -x "$VENV/bin/pip" ]]; then
@@ -60,7 +60,7 @@ make_venv() {
         return
     fi
     echo "Installing the dependencies for ${missing[*]} into $VENV (first run only)" >&2
-    make_empty_venv
+    _make_empty_venv
     pip_install -e "$ROOT[$(IFS=, && echo "${missing[*]}")]"
     for extra in "${missing[@]}"; do
         printf '%s\n' "$stamp" >"$VENV/stamp-$extra"
@@ -68,10 +68,13 @@ make_venv() {
 }
 
 pip_install() {
-    local log status=0 progress
-    if [[ -n "${WITH_UV:-}" ]] && "$VENV/bin/uv" pip install --quiet --python "$VENV/bin/python" "$@"; then
-        return
+    if [[ ! -x "$VENV/bin/uv" ]] || ! "$VENV/bin/uv" pip install --quiet --python "$VENV/bin/python" "$@"; then
+        _pip "$@"
     fi
+}
+
+_pip() {
+    local log status=0 progress
     log="$(mktemp "$VENV/pip.log.XXXXXX")" # two may run at once
     _show_progress "$log" &
     progress=$!
@@ -103,12 +106,20 @@ _show_progress() {
     done
 }
 
-# Its own index has builds without CUDA, a tenth of the size of those that PyPI has for Linux.
-install_torch() {
+# uv installs in a fifth of pip's CPU time, but does not read pip's settings, which may say where PyTorch's CPU build is.
+# PyTorch's own index has that build too: it is a tenth of the size of the one that PyPI has for Linux.
+make_test_venv() {
+    local torch=""
+    _make_empty_venv
     if ! "$VENV/bin/python" -c 'import importlib.metadata as installed; installed.version("torch")' 2>/dev/null; then
         echo "Installing PyTorch's CPU build into $VENV (first run only)" >&2
-        pip_install torch --extra-index-url https://download.pytorch.org/whl/cpu
+        _pip --no-deps --retries 1 "torch==$TORCH_VERSION" --extra-index-url https://download.pytorch.org/whl/cpu &
+        torch=$!
     fi
+    [[ -x "$VENV/bin/uv" ]] || _pip uv
+    make_venv test demo
+    [[ -z $torch ]] || wait "$torch"
+    make_venv torch
 }
 
 # The CUDA sources are tested on the host through a C++ compiler, and the C API is built by a C compiler. Where none is

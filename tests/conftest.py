@@ -13,6 +13,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -79,27 +80,28 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
 def preloaded() -> list[str]:
     """The command that runs a program in Python with PyTorch loaded, for the price of one import for all of them."""
     if find_spec("torch") is None:
-        pytest.skip("PyTorch is not installed: scripts/test --all brings it")
+        pytest.skip("PyTorch is not installed: scripts/test installs it")
     return list(json.loads(os.environ[PRELOADED]))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare the quick tests the import of large packages."""
-    quick = config.option.markexpr == "quick" and collection_path.suffix == ".py"
-    return True if quick and NEEDS_PACKAGE.search(collection_path.read_text()) else None
+    return True if config.option.markexpr == "quick" and _needs_package(collection_path) else None
 
 
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("full_size") and os.environ.get("GRADKV_TEST_SIZE") == "small":
-        pytest.skip("runs with GRADKV_TEST_SIZE=full")
+@cache
+def _needs_package(path: Path) -> bool:
+    return path.suffix == ".py" and NEEDS_PACKAGE.search(path.read_text()) is not None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark as `quick` what has no mark of `SLOW` and reaches no name of `REAL`, from its own text or its fixtures'."""
+    """Also mark as `quick` what has no mark of `SLOW` and reaches no name of `REAL`, itself or through a fixture."""
     known: dict[int, bool] = {}
     seeds: defaultdict[str, set[Any]] = defaultdict(set)
     for item in items:
         if not isinstance(item, pytest.Function) or SLOW & {mark.name for mark in item.iter_markers()}:
+            continue
+        if _needs_package(item.path):  # a quick run does not collect this file
             continue
         if hasattr(item, "callspec") and "seed" in item.callspec.params:
             seen = seeds[item.nodeid.partition("[")[0]]

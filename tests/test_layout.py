@@ -280,4 +280,4 @@ def test_wheel_holds_every_module_and_kernel(tmp_path: Path) -> None:
     expected = {path if path.startswith("kvstore/") else f"kvstore/{path}" for path in paths}
     expected |= {f"kvstore/compat/{path.relative_to(ROOT)}" for path in files(("scripts/training",), (".py",))}
     assert expected - names == set()
-    assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == {"kvstore"}
+    assert {name.split("/")[0] for name in names if ".dist-info/" not in name} == {"gradkv.py", "kvstore"}

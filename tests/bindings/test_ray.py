@@ -87,7 +87,7 @@ def check(folder: Path, nodes: list[str]) -> None:
     assert sorted(node for *_, node in found) == sorted(nodes)
 
 
-@pytest.mark.full_size
+@pytest.mark.slow
 def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     import ray
 
@@ -105,7 +105,7 @@ def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     cluster.remove_node(node)
 
 
-@pytest.mark.full_size
+@pytest.mark.slow
 def test_a_trainer_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer

@@ -40,7 +40,7 @@ def full(value: float, *shape: int) -> Any:
 # --- R04: integer keys wrap, and 3 versus '3' ---------------------------------------------------------------------
 
 
-def test_r04_wide_integer_keys_are_independent(kv: LocalStore) -> None:
+def test_wide_integer_keys_are_independent(kv: LocalStore) -> None:
     keys = [2, 2**32 + 2, 2**40 + 2, -2, 2**63 - 1, -(2**63)]
     for number, key in enumerate(keys):
         kv.init(key, full(number))
@@ -50,7 +50,7 @@ def test_r04_wide_integer_keys_are_independent(kv: LocalStore) -> None:
             kv.init(key, full(0))
 
 
-def test_r04_three_and_text_three_are_two_keys_even_in_one_call(kv: LocalStore) -> None:
+def test_three_and_text_three_are_two_keys_even_in_one_call(kv: LocalStore) -> None:
     kv.init(3, full(1))
     kv.init("3", full(2))
     assert [value[0] for value in kv.pull([3, "3"])] == [1, 2]
@@ -58,7 +58,7 @@ def test_r04_three_and_text_three_are_two_keys_even_in_one_call(kv: LocalStore) 
     assert [value[0] for value in kv.pushpull([1, "x"], [full(0.5), full(-0.5)])] == [0.5, -0.5]
 
 
-def test_r04_text_keys_of_any_kind_round_trip(kv: LocalStore, tmp_path: Path) -> None:
+def test_text_keys_of_any_kind_round_trip(kv: LocalStore, tmp_path: Path) -> None:
     keys = ["", "/", "layer/0.weight", "x" * 1024, "вес", "重み", "a\0b", " ", "🗝"]
     kv.init(keys, [full(number) for number in range(len(keys))])
     kv.save(tmp_path / "all")
@@ -70,7 +70,7 @@ def test_r04_text_keys_of_any_kind_round_trip(kv: LocalStore, tmp_path: Path) ->
 # --- R05: no way to overwrite a value after init ------------------------------------------------------------------
 
 
-def test_r05_init_twice_is_refused_and_broadcast_overwrites(kv: LocalStore) -> None:
+def test_init_twice_is_refused_and_broadcast_overwrites(kv: LocalStore) -> None:
     kv.init("w", full(1))
     with pytest.raises(KeyExistsError, match=r"'w' is already initialized; use broadcast"):
         kv.init("w", full(2))
@@ -79,7 +79,7 @@ def test_r05_init_twice_is_refused_and_broadcast_overwrites(kv: LocalStore) -> N
     assert kv.pull("w")[0] == 2
 
 
-def test_r05_after_an_overwrite_residuals_and_optimizer_state_start_afresh() -> None:
+def test_after_an_overwrite_residuals_and_optimizer_state_start_afresh() -> None:
     kv = LocalStore("device")
     kv.init("w", full(0))
     kv.set_optimizer("sgd", learning_rate=1.0, momentum=0.5, wd=0.0)
@@ -93,7 +93,7 @@ def test_r05_after_an_overwrite_residuals_and_optimizer_state_start_afresh() -> 
 # --- R06: the optimizer sees the shape ----------------------------------------------------------------------------
 
 
-def test_r06_updates_see_the_shape_of_the_key() -> None:
+def test_updates_see_the_shape_of_the_key() -> None:
     kv = LocalStore("local")
     shapes = []
     kv.init("w", full(0, 4, 2))
@@ -116,7 +116,7 @@ LAYOUTS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_r10_any_layout_gives_what_the_contiguous_copy_gives(kv: LocalStore, layout: str) -> None:
+def test_any_layout_gives_what_the_contiguous_copy_gives(kv: LocalStore, layout: str) -> None:
     view = LAYOUTS[layout](GRID)
     copy = np.ascontiguousarray(view)
     kv.init(["view", "copy"], [view, copy])
@@ -127,7 +127,7 @@ def test_r10_any_layout_gives_what_the_contiguous_copy_gives(kv: LocalStore, lay
         assert results[0].any()
 
 
-def test_r10_pulling_into_a_view_leaves_the_rest_alone(kv: LocalStore) -> None:
+def test_pulling_into_a_view_leaves_the_rest_alone(kv: LocalStore) -> None:
     for name, view in LAYOUTS.items():
         memory = np.full((8, 12), -7, np.float32)
         out = view(memory)
@@ -140,7 +140,7 @@ def test_r10_pulling_into_a_view_leaves_the_rest_alone(kv: LocalStore) -> None:
         assert np.count_nonzero(memory == -7) == memory.size - out.size
 
 
-def test_r10_torch_channels_last(kv: LocalStore) -> None:
+def test_torch_channels_last(kv: LocalStore) -> None:
     torch = pytest.importorskip("torch")
     image = torch.arange(96.0).reshape(2, 3, 4, 4) / 32
     last = image.to(memory_format=torch.channels_last)
@@ -159,7 +159,7 @@ def test_r10_torch_channels_last(kv: LocalStore) -> None:
 
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (1,)])
 @pytest.mark.parametrize("name", ["float32", "bfloat16", "int8"])
-def test_r11_edge_shapes_keep_shape_and_type_and_sum_exactly(kv: LocalStore, shape: tuple[int, ...], name: str) -> None:
+def test_edge_shapes_keep_shape_and_type_and_sum_exactly(kv: LocalStore, shape: tuple[int, ...], name: str) -> None:
     value = np.ones(shape, DTYPES[name])
     kv.init("w", value)
     for _ in range(2):
@@ -175,14 +175,14 @@ def test_r11_edge_shapes_keep_shape_and_type_and_sum_exactly(kv: LocalStore, sha
 
 
 @pytest.mark.parametrize("average", [False, True])
-def test_r12_lists_are_summed_and_one_worker_averages_to_itself(average: bool) -> None:
+def test_lists_are_summed_and_one_worker_averages_to_itself(average: bool) -> None:
     kv = LocalStore("device", average=average)
     kv.init("w", full(0))
     assert kv.pushpull("w", full(1))[0] == 1
     assert kv.pushpull("w", [full(1), full(1)])[0] == 2  # devices of one worker add up; workers are averaged
 
 
-def test_r12_two_halves_of_a_batch_are_one_batch() -> None:
+def test_two_halves_of_a_batch_are_one_batch() -> None:
     random = np.random.default_rng(12)
     samples = random.normal(size=(8, 64)).astype(np.float32)
     results = []
@@ -199,7 +199,7 @@ def test_r12_two_halves_of_a_batch_are_one_batch() -> None:
 # --- R14: row_sparse_pull of a dense key is refused ---------------------------------------------------------------
 
 
-def test_r14_row_sparse_pull_names_what_to_do(kv: LocalStore) -> None:
+def test_row_sparse_pull_names_what_to_do(kv: LocalStore) -> None:
     kv.init("w", full(1, 4, 2))
     with pytest.raises(NotImplementedError, match="from_dense"):
         kv.row_sparse_pull("w", out=full(0, 4, 2), row_ids=np.array([1, 2]))
@@ -209,7 +209,7 @@ def test_r14_row_sparse_pull_names_what_to_do(kv: LocalStore) -> None:
 # --- R16: compression on the wrong store or with bad parameters ---------------------------------------------------
 
 
-def test_r16_local_refuses_and_goes_on() -> None:
+def test_local_refuses_and_goes_on() -> None:
     kv = LocalStore("local")
     kv.init("w", full(0))
     with pytest.raises(NotSupportedError, match=r"'local'.*'device'"):
@@ -232,7 +232,7 @@ def test_r16_local_refuses_and_goes_on() -> None:
         ({"type": "2bit", "treshold": 0.5}, "threshold"),
     ],
 )
-def test_r16_bad_parameters_are_named_and_change_nothing(params: dict[str, Any], named: str) -> None:
+def test_bad_parameters_are_named_and_change_nothing(params: dict[str, Any], named: str) -> None:
     kv = LocalStore("device")
     kv.set_gradient_compression(TWO_BIT)
     kv.init("w", full(0))
@@ -242,7 +242,7 @@ def test_r16_bad_parameters_are_named_and_change_nothing(params: dict[str, Any],
     assert kv.pushpull("w", full(0.25))[0] == 0.5
 
 
-def test_r16_text_and_number_are_equal_and_the_setting_toggles() -> None:
+def test_text_and_number_are_equal_and_the_setting_toggles() -> None:
     results = []
     for threshold in ("0.5", 0.5):
         kv = LocalStore("device")
@@ -260,7 +260,7 @@ def test_r16_text_and_number_are_equal_and_the_setting_toggles() -> None:
 
 
 @pytest.mark.parametrize("poison", [np.nan, np.inf, -np.inf])
-def test_r21_a_poisoned_gradient_is_refused_and_leaves_no_trace(poison: float) -> None:
+def test_a_poisoned_gradient_is_refused_and_leaves_no_trace(poison: float) -> None:
     kv = LocalStore("device")
     kv.set_gradient_compression(TWO_BIT)
     kv.init(["v", "w"], [full(0), full(0)])
@@ -276,7 +276,7 @@ def test_r21_a_poisoned_gradient_is_refused_and_leaves_no_trace(poison: float) -
         assert [step[key].tolist() for step in delivered] == [[x] * 64 for x in (0, 0, 0, 0.5)]
 
 
-def test_r21_without_compression_it_is_seen_not_hidden() -> None:
+def test_without_compression_it_is_seen_not_hidden() -> None:
     kv = LocalStore("local")
     kv.init(["v", "w"], [full(0), full(0)])
     bad = full(1)
@@ -287,7 +287,7 @@ def test_r21_without_compression_it_is_seen_not_hidden() -> None:
     assert np.isfinite(kv.pushpull("w", full(1))).all()
 
 
-def test_r21_propagate_sends_the_chunk_raw_and_recovers() -> None:
+def test_propagate_sends_the_chunk_raw_and_recovers() -> None:
     kv = LocalStore("device")
     kv.set_gradient_compression({**TWO_BIT, "on_nonfinite": "propagate"})
     kv.init("w", full(0))
@@ -304,7 +304,7 @@ def test_r21_propagate_sends_the_chunk_raw_and_recovers() -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adam"])
-def test_r27_three_steps_saved_and_one_more_are_four(tmp_path: Path, optimizer: str) -> None:
+def test_three_steps_saved_and_one_more_are_four(tmp_path: Path, optimizer: str) -> None:
     settings: dict[str, Any] = {"learning_rate": 0.1, "wd": 0.0} | ({"momentum": 0.9} if optimizer == "sgd" else {})
     gradients = np.random.default_rng(27).normal(size=(4, 64)).astype(np.float32)
     uninterrupted = LocalStore("local")
@@ -333,7 +333,7 @@ def test_r27_three_steps_saved_and_one_more_are_four(tmp_path: Path, optimizer: 
 
 
 @pytest.mark.parametrize("role", ["", "worker", "server", "scheduler", "nonsense"])
-def test_r49_import_never_blocks_and_starts_nothing(role: str) -> None:
+def test_import_never_blocks_and_starts_nothing(role: str) -> None:
     code = "import kvstore, kvstore.local.store, threading; print(threading.active_count())"
     environment = {"DMLC_ROLE": role, "DMLC_PS_ROOT_URI": "192.0.2.1", "DMLC_PS_ROOT_PORT": "9"}
     done = subprocess.run(
@@ -348,7 +348,7 @@ def test_r49_import_never_blocks_and_starts_nothing(role: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["local", "device"])
-def test_r49_attributes_are_right(kind: str) -> None:
+def test_rank_size_and_type_of_a_local_store(kind: str) -> None:
     kv = LocalStore(kind)
     assert (kv.type, kv.rank, kv.num_workers, kv.num_dead_node()) == (kind, 0, 1, 0)
 
@@ -357,7 +357,7 @@ def test_r49_attributes_are_right(kind: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["float32", "bfloat16"])
-def test_r58_jax_arrays_are_usable_after_two_pushes(name: str) -> None:
+def test_jax_arrays_are_usable_after_two_pushes(name: str) -> None:
     jax = pytest.importorskip("jax")
     kv = LocalStore("local")
     array = jax.numpy.linspace(-3, 3, 64).astype(name)

@@ -118,7 +118,7 @@ def found(tmp_path_factory: pytest.TempPathFactory, preloaded: list[str]) -> Any
     return Jobs(tmp_path_factory.mktemp("torch"))(all_cases, uses=uses, python=preloaded).ok()
 
 
-def test_r10_layouts_of_tensors_play_no_part(found: Any) -> None:
+def test_layouts_of_tensors_play_no_part(found: Any) -> None:
     for rank in found:
         for setting in ("raw", "2bit"):
             expected = rank["r10"][f"contiguous {setting}"]
@@ -128,13 +128,13 @@ def test_r10_layouts_of_tensors_play_no_part(found: Any) -> None:
                 assert rank["r10"][f"{name} {setting}"] == expected, name
 
 
-def test_r12_two_workers_are_one_process_with_the_joint_batch(found: Any) -> None:
+def test_two_workers_are_one_process_with_the_joint_batch(found: Any) -> None:
     first, second = (rank["r12"] for rank in found)
     assert first["together"] == second["together"]
     assert first["together"] == pytest.approx(first["alone"], abs=1e-5)
 
 
-def test_r57_models_and_optimizers_do_not_meet(found: Any) -> None:
+def test_models_and_optimizers_do_not_meet(found: Any) -> None:
     first, second = (rank["r57"] for rank in found)
     assert first == second
     assert first["first"] == [-1.0] * 6 + [-0.5] * 6, "rank 1 does not use the last layer: it counts as zero there"

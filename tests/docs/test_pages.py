@@ -102,7 +102,6 @@ class Links(HTMLParser):
 
 
 @pytest.mark.slow
-@pytest.mark.full_size
 def test_the_site_has_no_dead_links(tmp_path: Path) -> None:
     pytest.importorskip("furo", reason="Sphinx and its theme are not installed: scripts/docs does that")
     command = [sys.executable, "-m", "sphinx", "--fail-on-warning", "--quiet", str(ROOT / "docs"), str(tmp_path)]

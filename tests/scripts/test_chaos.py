@@ -62,7 +62,7 @@ def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
     assert "the scheduler could not reach server" in (job.folder / "output").read_text()
 
 
-@pytest.mark.full_size
+@pytest.mark.slow
 def test_a_job_that_lost_a_server_ends_with_the_weights_of_an_undisturbed_one(tmp_path: Path) -> None:
     options = ["--seconds", "5", "--every", "3.7", "--step-time", "0.03", "--workers", "2"]
     options += ["--role", "server", "--fault", "kill"]

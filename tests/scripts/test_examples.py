@@ -135,7 +135,7 @@ def test_finetune_improves_a_pretrained_model_under_torchrun(preloaded: list[str
 
     try:
         huggingface_hub.snapshot_download(PRETRAINED, allow_patterns=["*.json", "*.safetensors"])
-    except Exception as error:  # the kind depends on the HTTP client and on where the connection fails
+    except huggingface_hub.errors.LocalEntryNotFoundError as error:  # neither cached nor reachable
         pytest.skip(f"{PRETRAINED} cannot be downloaded: {error}")
     (tmp_path / "book.txt").write_text(BOOK)
     torchrun = [*preloaded[1:], "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--no-python"]
@@ -164,11 +164,9 @@ def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloade
 
 
 @pytest.mark.slow
-@pytest.mark.full_size
 def test_every_binding_trains_as_well_as_one_process(preloaded: list[str]) -> None:
-    """Raw the same weights, compressed within 2 points: one seed; `--seeds 5` is for people."""
-    seeds, epochs = ("1", "3") if os.environ.get("GRADKV_TEST_SIZE") == "small" else ("5", "20")
-    options = ["--seeds", seeds, "--epochs", epochs, *(f"--python={word}" for word in preloaded)]
+    """Uncompressed, the weights are the same; compressed, the accuracy is within 2 points."""
+    options = ["--seeds", "5", "--epochs", "20", *(f"--python={word}" for word in preloaded)]
     output = run(*preloaded[1:], "scripts/accuracy/torch_bindings.py", *options, timeout=3000)
     assert "too far from one process: none" in output
     assert len(re.findall(r"^\| ", output, re.MULTILINE)) == 6

@@ -54,7 +54,7 @@ def test_a_second_fit_goes_on_from_weights_loaded_in_between(regression: Any) ->
     regression.check([net], loaded, 0.0)
 
 
-def test_r31_batches_of_any_size_and_number_count_as_joined(make_job: Any, regression: Any) -> None:
+def test_batches_of_any_size_and_number_count_as_joined(make_job: Any, regression: Any) -> None:
     """One rank has 5 batches of 6 samples, the other 3 of 2."""
 
     def train(store: Any) -> Any:

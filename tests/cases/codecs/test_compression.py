@@ -28,14 +28,14 @@ F4 = np.dtype(np.float32)
         ([0.4375, 0.0625], [0, 0.5]),
     ],
 )
-def test_r15_the_exact_rule(pushes: list[float], expected: list[float], sign: int) -> None:
+def test_2bit_follows_the_rule_of_mxnet(pushes: list[float], expected: list[float], sign: int) -> None:
     encoder = KeyEncoder("w", 100, F4)
     for value, sent in zip(pushes, expected, strict=True):
         out = received(encoder, push(encoder, np.full(100, sign * value, np.float32)))
         assert (out == sign * sent).all()
 
 
-def test_r15_two_workers_add() -> None:
+def test_two_workers_add() -> None:
     workers = [KeyEncoder("w", 100, F4, rank=rank) for rank in (0, 1)]
     chunks = [
         push(encoder, np.full(100, value, np.float32))[0] for encoder, value in zip(workers, (3.0, 0.7), strict=True)
@@ -45,7 +45,7 @@ def test_r15_two_workers_add() -> None:
     assert (out == 1).all()
 
 
-def test_r15_a_million_floats_take_at_most_a_fourteenth() -> None:
+def test_a_million_floats_take_at_most_a_fourteenth() -> None:
     encoder = KeyEncoder("w", 10**6, F4)
     assert 14 * sum(chunk.nbytes for chunk in push(encoder, np.ones(10**6, np.float32))) <= 4 * 10**6
 
@@ -62,24 +62,24 @@ def test_r15_a_million_floats_take_at_most_a_fourteenth() -> None:
         ({"type": "2bit", "threshold": "0.5", "level": "3"}, "level"),
     ],
 )
-def test_r16_a_bad_parameter_is_named(settings: dict[str, str], named: str) -> None:
+def test_a_bad_parameter_is_named(settings: dict[str, str], named: str) -> None:
     with pytest.raises(ConfigError, match=named):
         CompressionPolicy.parse(settings)
 
 
-def test_r16_text_and_number_are_equal() -> None:
+def test_text_and_number_are_equal() -> None:
     assert CompressionPolicy.parse({"type": "2bit", "threshold": "0.5"}) == CompressionPolicy.parse(
         {"type": "2bit", "threshold": 0.5}
     )
 
 
-def test_r16_none_names_the_call_to_use() -> None:
+def test_none_names_the_call_to_use() -> None:
     with pytest.raises(ParameterError, match=r"clear_gradient_compression\(\)"):
         CompressionPolicy.parse({"type": "none"})
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
-def test_r17_2bit_of_half_precision_is_that_of_float32(dtype: Any, rng: np.random.Generator) -> None:
+def test_2bit_of_half_precision_is_that_of_float32(dtype: Any, rng: np.random.Generator) -> None:
     n = 100_000
     half, single = KeyEncoder("w", n, np.dtype(dtype)), KeyEncoder("w", n, F4)
     for round in (1, 2, 3):
@@ -90,7 +90,7 @@ def test_r17_2bit_of_half_precision_is_that_of_float32(dtype: Any, rng: np.rando
         assert decoded.tobytes() == expected.tobytes()
 
 
-def test_r21_one_nan_is_refused_and_poisons_nothing() -> None:
+def test_one_nan_is_refused_and_poisons_nothing() -> None:
     encoder, other = KeyEncoder("w", 1000, F4, rank=1, chunk_elements=256), KeyEncoder("v", 1000, F4, rank=1)
     finite = np.full(1000, 0.3, np.float32)
     for round in (1, 2, 3, 4):
@@ -105,7 +105,7 @@ def test_r21_one_nan_is_refused_and_poisons_nothing() -> None:
         assert np.isfinite(sender.state()["residual"]).all()
 
 
-def test_r21_propagated_nan_is_visible_and_leaves_no_trace() -> None:
+def test_propagated_nan_is_visible_and_leaves_no_trace() -> None:
     encoder = KeyEncoder("w", 1000, F4, chunk_elements=256)
     params = parse_params({"type": "2bit", "on_nonfinite": "propagate"})
     poisoned = np.full(1000, 0.3, np.float32)
@@ -116,13 +116,13 @@ def test_r21_propagated_nan_is_visible_and_leaves_no_trace() -> None:
         assert np.isfinite(received(encoder, push(encoder, np.full(1000, 0.3, np.float32), params, round))).all()
 
 
-def test_r25_a_bias_is_never_larger_than_raw() -> None:
+def test_a_bias_is_never_larger_than_raw() -> None:
     for n in range(1, 40):
         encoder = KeyEncoder("layer.bias", n, F4)
         assert all(chunk.nbytes <= chunk.raw_nbytes for chunk in push(encoder, np.ones(n, np.float32)))
 
 
-def test_r25_small_and_excepted_keys_travel_raw() -> None:
+def test_small_and_excepted_keys_travel_raw() -> None:
     policy = CompressionPolicy.parse({"type": "2bit", "min_elements": "1000"}, {"special": {"type": "none"}})
     sent = {}
     for key, n in (("layer.bias", 10), ("layer.weight", 10**6), ("special", 10**6)):
@@ -136,7 +136,7 @@ def test_r25_small_and_excepted_keys_travel_raw() -> None:
     }
 
 
-def test_r10_a_strided_gradient_is_encoded_as_its_copy(rng: np.random.Generator) -> None:
+def test_a_strided_gradient_is_encoded_as_its_copy(rng: np.random.Generator) -> None:
     base = rng.standard_normal((64, 64)).astype(np.float32)
     row = base[0]
     for view in (base.T, base[::2], base[::-1], np.asfortranarray(base), np.broadcast_to(row, (64, 64))):
@@ -148,7 +148,7 @@ def test_r10_a_strided_gradient_is_encoded_as_its_copy(rng: np.random.Generator)
 
 
 @pytest.mark.parametrize(("shape", "expected"), [((), [3.25]), ((0,), []), ((3, 0), []), ((1,), [3.25])])
-def test_r11_scalars_are_exact_and_empty_stays_empty(shape: tuple[int, ...], expected: list[float]) -> None:
+def test_scalars_are_exact_and_empty_stays_empty(shape: tuple[int, ...], expected: list[float]) -> None:
     gradient = np.full(shape, 3.25, np.float32)
     encoder = KeyEncoder("w", gradient.size, F4)
     assert received(encoder, push(encoder, gradient)).tolist() == expected

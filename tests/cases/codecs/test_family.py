@@ -48,7 +48,7 @@ every = pytest.mark.parametrize(
 
 @every
 @pytest.mark.parametrize(("shape", "expected"), [((), [0.1]), ((0,), []), ((3, 0), []), ((1,), [0.1])])
-def test_r11_scalars_are_exact_and_empty_stays_empty(
+def test_scalars_are_exact_and_empty_stays_empty(
     setting: dict[str, Any], shape: tuple[int, ...], expected: list[float]
 ) -> None:
     gradient = np.full(shape, 0.1, np.float32)
@@ -75,7 +75,7 @@ def edge_shapes(settings: list[dict[str, Any]]) -> list[Any]:
 
 
 @pytest.mark.parametrize(("workers", "servers"), [(1, 1), (2, 3)])
-def test_r11_edge_shapes_through_servers(run_here: Any, workers: int, servers: int) -> None:
+def test_edge_shapes_through_servers(run_here: Any, workers: int, servers: int) -> None:
     """Every codec that there is; topsum is for one worker alone."""
     names = set(known_names()) - {"none"} - ({"topsum"} if workers > 1 else set())
     args = {"settings": [{"type": name} for name in sorted(names)]}
@@ -88,7 +88,7 @@ def test_r11_edge_shapes_through_servers(run_here: Any, workers: int, servers: i
 
 @every
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
-def test_r17_half_precision_is_that_of_float32_cast_back(
+def test_half_precision_is_that_of_float32_cast_back(
     setting: dict[str, Any], dtype: Any, rng: np.random.Generator
 ) -> None:
     n = 100_000
@@ -109,7 +109,7 @@ def test_r17_half_precision_is_that_of_float32_cast_back(
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("value_dtype", ["float32", "float16", "bfloat16"])
-def test_r17_indices_above_65535_land_where_they_belong(dtype: Any, value_dtype: str) -> None:
+def test_indices_above_65535_land_where_they_belong(dtype: Any, value_dtype: str) -> None:
     places = [0, 65_534, 65_535, 65_536, 65_537, 99_999]
     gradient: Any = np.zeros(100_000, dtype)
     gradient[places] = [1, -2, 4, -8, 16, -32]
@@ -123,7 +123,7 @@ def test_r17_indices_above_65535_land_where_they_belong(dtype: Any, value_dtype:
 
 
 @every
-def test_r20_zeros_decode_to_zeros_and_nothing_to_nan(setting: dict[str, Any], rng: np.random.Generator) -> None:
+def test_zeros_decode_to_zeros_and_nothing_to_nan(setting: dict[str, Any], rng: np.random.Generator) -> None:
     n, block = 4096, 1024  # 1024 is a multiple of every block here
     normal = rng.standard_normal(n).astype(np.float32)
     one_block = normal.copy()
@@ -151,7 +151,7 @@ def test_r20_zeros_decode_to_zeros_and_nothing_to_nan(setting: dict[str, Any], r
 
 
 @pytest.mark.parametrize("name", ["fp8", "int8", "1bit", "terngrad"])
-def test_r20_other_blocks_are_as_if_alone(name: str, rng: np.random.Generator) -> None:
+def test_other_blocks_are_as_if_alone(name: str, rng: np.random.Generator) -> None:
     intact = rng.standard_normal(4096).astype(np.float32)
     holed = intact.copy()
     holed[1024:2048] = 0
@@ -165,7 +165,7 @@ def test_r20_other_blocks_are_as_if_alone(name: str, rng: np.random.Generator) -
 
 
 @pytest.mark.parametrize("scaling", ["two_means", "ef_sign"])
-def test_r24_what_is_always_zero_stays_zero(scaling: str) -> None:
+def test_what_is_always_zero_stays_zero(scaling: str) -> None:
     encoder, setting = KeyEncoder("w", 5000, F4), {"type": "1bit", "scaling": scaling}
     total = np.zeros(5000)
     for round in range(1, 101):
@@ -174,7 +174,7 @@ def test_r24_what_is_always_zero_stays_zero(scaling: str) -> None:
 
 
 @pytest.mark.parametrize("scaling", ["two_means", "ef_sign"])
-def test_r24_zeros_beside_others_stay_within_a_quantum(scaling: str) -> None:
+def test_zeros_beside_others_stay_within_a_quantum(scaling: str) -> None:
     gradient = np.zeros(1000, np.float32)
     gradient[::3], gradient[1::3] = 0.5, -0.25
     encoder, setting = KeyEncoder("w", 1000, F4), {"type": "1bit", "scaling": scaling}
@@ -197,7 +197,7 @@ def test_r24_zeros_beside_others_stay_within_a_quantum(scaling: str) -> None:
 
 
 @every
-def test_r25_no_size_is_larger_than_raw(setting: dict[str, Any], rng: np.random.Generator) -> None:
+def test_no_size_is_larger_than_raw(setting: dict[str, Any], rng: np.random.Generator) -> None:
     for n in (*range(1, 40), 63, 64, 65, 1025):
         for dtype in (np.float32, np.float16):
             encoder = KeyEncoder("layer.bias", n, np.dtype(dtype))
@@ -206,7 +206,7 @@ def test_r25_no_size_is_larger_than_raw(setting: dict[str, Any], rng: np.random.
 
 
 @every
-def test_r25_small_and_excepted_keys_travel_raw(setting: dict[str, Any]) -> None:
+def test_small_and_excepted_keys_travel_raw(setting: dict[str, Any]) -> None:
     policy = CompressionPolicy.parse({**setting, "min_elements": "1000"}, {"special.*": {"type": "none"}})
     used = {}
     for key, n in (("layer.bias", 10), ("layer.weight", 10**6), ("special.weight", 10**5)):
@@ -220,7 +220,7 @@ def test_r25_small_and_excepted_keys_travel_raw(setting: dict[str, Any]) -> None
 
 
 @every
-def test_r25_the_first_rounds_may_travel_raw(setting: dict[str, Any]) -> None:
+def test_the_first_rounds_may_travel_raw(setting: dict[str, Any]) -> None:
     encoder, gradient = KeyEncoder("w", 10_000, F4), np.full(10_000, 0.3, np.float32)
     used = [{c.codec for c in push(encoder, gradient, {**setting, "warmup_rounds": 2}, round)} for round in (1, 2, 3)]
     assert used == [{"none"}, {"none"}, {setting["type"]}]

@@ -34,7 +34,7 @@ def through(gradient: Any, params: dict[str, Any], dtype: Any = F4, chunk: int =
 
 @pytest.mark.parametrize("coding", CODINGS)
 @pytest.mark.parametrize("norm", ["max", "l2"])
-def test_r20_buckets_of_zero(coding: str, norm: str) -> None:
+def test_buckets_of_zero(coding: str, norm: str) -> None:
     params = {"type": "qsgd", "coding": coding, "norm": norm, "bucket_size": 64}
     rng = np.random.default_rng(1)
     mixed = rng.standard_normal(640).astype(np.float32)
@@ -66,7 +66,7 @@ def direct(x: Any, params: dict[str, Any]) -> Any:
 
 @pytest.mark.parametrize("coding", CODINGS)
 @pytest.mark.parametrize("levels", [1, 2, 127, 128, 255, 256])
-def test_r23_levels_and_buckets_at_the_edges(coding: str, levels: int) -> None:
+def test_levels_and_buckets_at_the_edges(coding: str, levels: int) -> None:
     n = 300
     for bucket in (1, 2, 7, 64, n - 1, n, n + 1, 10 * n):
         params = {"type": "qsgd", "coding": coding, "levels": levels, "bucket_size": bucket}
@@ -83,7 +83,7 @@ def test_r23_levels_and_buckets_at_the_edges(coding: str, levels: int) -> None:
         assert out.tolist() == direct(x, {**params, "coding": "fixed"}).tolist()
 
 
-def test_r23_a_million_zeros_and_broken_payloads() -> None:
+def test_a_million_zeros_and_broken_payloads() -> None:
     assert through(np.zeros(10**6, np.float32), {"type": "qsgd"})[1] < 0.05 * 4 * 10**6
     x, ctx = np.random.default_rng(0).standard_normal(5000).astype(np.float32), Context("w", 5000)
     payload, _ = codec_named("qsgd").encode(x, None, ctx)
@@ -95,14 +95,14 @@ def test_r23_a_million_zeros_and_broken_payloads() -> None:
 
 @pytest.mark.parametrize("name", ["qsgd", "topsum"])
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (1,)])
-def test_r11_scalars_are_exact_and_empty_stays_empty(name: str, shape: tuple[int, ...]) -> None:
+def test_scalars_are_exact_and_empty_stays_empty(name: str, shape: tuple[int, ...]) -> None:
     out, _ = through(np.full(shape, 2.7, np.float32), {"type": name})
     assert out.tolist() == np.full(shape, 2.7, np.float32).reshape(-1).astype(float).tolist()
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 @pytest.mark.parametrize("params", [{"type": "qsgd"}, {"type": "qsgd", "bits": 8, "norm": "l2"}, {"type": "topsum"}])
-def test_r17_half_precision_is_quantised_as_float32(dtype: Any, params: dict[str, Any]) -> None:
+def test_half_precision_is_quantised_as_float32(dtype: Any, params: dict[str, Any]) -> None:
     gradient: Any = np.random.default_rng(3).standard_normal(100_000).astype(dtype)
     gradient[70_000] = 60  # above index 65,535
     half, _ = through(gradient, params, dtype)
@@ -111,7 +111,7 @@ def test_r17_half_precision_is_quantised_as_float32(dtype: Any, params: dict[str
     assert half[70_000] > 59
 
 
-def test_r25_no_key_takes_more_bytes_than_raw() -> None:
+def test_no_key_takes_more_bytes_than_raw() -> None:
     rng = np.random.default_rng(2)
     for n in (1, 2, 3, 10, 50, 1000):
         for params in (
@@ -135,7 +135,7 @@ def qsgd_worker() -> Any:
         return [error, int(kv.stats()["total"]["sent_bytes"]), float(pulled[:1000].sum())]
 
 
-def test_r23_workers_round_differently_through_servers(run_here: Any) -> None:
+def test_workers_round_differently_through_servers(run_here: Any) -> None:
     """Errors of two workers add up as variances (2 x), not as the same error twice (4 x)."""
     gradient = np.random.default_rng(1).standard_normal(100_000).astype(np.float32)
     single = through(gradient, {"type": "qsgd", "bits": 8})[0] - gradient

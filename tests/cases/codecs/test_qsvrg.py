@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +10,7 @@ import pytest
 
 import kvstore
 
-SMALL = os.environ.get("GRADKV_TEST_SIZE") == "small"
-EPOCHS = 25 if SMALL else 60
+EPOCHS = 60
 CASES = [("breast_cancer", "exact"), ("digits", "diff"), ("breast_cancer", "diff"), ("digits", "exact")]
 """Data sets and snapshots; in the small size each of them once."""
 REGULAR = 0.02
@@ -101,7 +99,7 @@ def trained(run_here: Any, folder: Path, name: str, snapshot: str, epochs: int) 
     return np.array(found[0]["f"]) - optimum(features, labels), found[0]["told"]
 
 
-@pytest.mark.parametrize(("name", "snapshot"), CASES[:2] if SMALL else CASES)
+@pytest.mark.parametrize(("name", "snapshot"), CASES)
 def test_converges_linearly(run_here: Any, tmp_path: Path, name: str, snapshot: str) -> None:
     """f(y_{p+1}) - f* <= 0.9^p (f(y_1) - f*) for each epoch p, and after 60 a millionth is left."""
     gap, told = trained(run_here, tmp_path, name, snapshot, EPOCHS + 1)
@@ -111,7 +109,7 @@ def test_converges_linearly(run_here: Any, tmp_path: Path, name: str, snapshot: 
     assert told == []
 
 
-@pytest.mark.full_size
+@pytest.mark.slow
 def test_the_snapshot_of_the_paper_plateaus_and_warns(run_here: Any, tmp_path: Path) -> None:
     gap, told = trained(run_here, tmp_path, "digits", "paper", 30)
     assert gap[-5:].mean() > 1e-5 * gap[0]

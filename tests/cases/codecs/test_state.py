@@ -29,7 +29,7 @@ def codec(request: pytest.FixtureRequest) -> dict[str, object]:
 
 
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (1,), (1, 1)])
-def test_r11_edge_shapes(codec: dict[str, object], shape: tuple[int, ...]) -> None:
+def test_edge_shapes(codec: dict[str, object], shape: tuple[int, ...]) -> None:
     with kvstore.create("device") as store:
         store.set_gradient_compression(codec)
         store.init("w", np.zeros(shape, np.float32))
@@ -41,7 +41,7 @@ def test_r11_edge_shapes(codec: dict[str, object], shape: tuple[int, ...]) -> No
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
-def test_r17_half_precision_equals_float32_cast_back(codec: dict[str, object], dtype: Any) -> None:
+def test_half_precision_equals_float32_cast_back(codec: dict[str, object], dtype: Any) -> None:
     values: Any = (np.random.default_rng(17).standard_normal((250, 400)) ** 3).astype(dtype)
     results = []
     for kind in (np.dtype(dtype), F4):
@@ -56,7 +56,7 @@ def test_r17_half_precision_equals_float32_cast_back(codec: dict[str, object], d
 
 
 @pytest.mark.parametrize("value", [0.0, -0.0])
-def test_r20_zeros_decode_to_exact_zeros(codec: dict[str, object], value: float) -> None:
+def test_zeros_decode_to_exact_zeros(codec: dict[str, object], value: float) -> None:
     encoder = KeyEncoder("w", 10000, F4, shape=(100, 100))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -65,7 +65,7 @@ def test_r20_zeros_decode_to_exact_zeros(codec: dict[str, object], value: float)
             assert not out.any()
 
 
-def test_r20_one_zero_bucket_leaves_the_others(codec: dict[str, object]) -> None:
+def test_one_zero_bucket_leaves_the_others(codec: dict[str, object]) -> None:
     x = np.random.default_rng(20).standard_normal((100, 100)).astype(np.float32)
     x.reshape(-1)[:4096] = 0  # a block of eden's
     encoder = KeyEncoder("w", 10000, F4, shape=(100, 100))
@@ -77,7 +77,7 @@ def test_r20_one_zero_bucket_leaves_the_others(codec: dict[str, object]) -> None
 
 
 @pytest.mark.parametrize("extreme", ["denormal", "largest", "alternating"])
-def test_r20_extremes_stay_finite(codec: dict[str, object], extreme: str) -> None:
+def test_extremes_stay_finite(codec: dict[str, object], extreme: str) -> None:
     x = np.zeros((100, 100), np.float32)
     if extreme == "denormal":
         x[:] = 1e-42
@@ -96,7 +96,7 @@ def test_r20_extremes_stay_finite(codec: dict[str, object], extreme: str) -> Non
     assert all(np.isfinite(array).all() for array in encoder.state().values())
 
 
-def test_r25_small_keys_go_raw_and_no_key_is_larger_than_raw(codec: dict[str, object]) -> None:
+def test_small_keys_go_raw_and_no_key_is_larger_than_raw(codec: dict[str, object]) -> None:
     with kvstore.create("device") as store:
         store.set_gradient_compression(
             {**codec, "min_elements": 1000}, per_key={"exempt": {"type": "none"}, "tiny*": codec}

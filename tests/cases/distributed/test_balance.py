@@ -43,7 +43,7 @@ def placement(status: Any) -> Any:
     return {rank: sorted((str(key["key"]), key["chunks"]) for key in server["keys"]) for rank, server in status.items()}
 
 
-def test_r60_servers_share_the_load_and_everybody_sees_it(run_job: Any) -> None:
+def test_servers_share_the_load_and_everybody_sees_it(run_job: Any) -> None:
     first = run_job(balance, workers=2, servers=4).ok()
     again = run_job(balance, workers=1, servers=4).ok()
     for result in (*first, *again):

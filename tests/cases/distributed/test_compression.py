@@ -56,7 +56,7 @@ def exact_rule() -> Any:
         return {**found, "ratio": counted["raw_bytes"] / counted["sent_bytes"], "stored": kv.pull("d")[0].item()}
 
 
-def test_r15_each_element_sends_a_threshold_or_nothing_and_keeps_the_rest(run_here: Any) -> None:
+def test_each_element_sends_a_threshold_or_nothing_and_keeps_the_rest(run_here: Any) -> None:
     (result,) = run_here(exact_rule, workers=1, servers=2, uses=[full, decoded], env={**CHUNKS, **AS_CHOSEN}).ok()
     assert result["quarters"] == [0.0, 0.5, 0.0]
     assert result["much"] == [0.5, 0.5, 0.5, 0.5, 0.0, 0.0]
@@ -78,7 +78,7 @@ def added_codes() -> Any:
         ]
 
 
-def test_r15_codes_of_two_workers_are_added(run_here: Any) -> None:
+def test_codes_of_two_workers_are_added(run_here: Any) -> None:
     ramp = (np.arange(100, dtype=np.float32) - 50) / 25
     signs = [np.where(gradient >= 0.5, 0.5, np.where(gradient <= -0.5, -0.5, 0)) for gradient in (ramp, -2 * ramp)]
     for result in run_here(added_codes, uses=[full, decoded], env=SMALL_CHUNKS).ok():
@@ -113,7 +113,7 @@ def settings() -> Any:
         return found
 
 
-def test_r16_set_late_set_again_and_cleared(run_here: Any) -> None:
+def test_set_late_set_again_and_cleared(run_here: Any) -> None:
     named = ["3bit", "type", "threshold", "threshold", "abc", "threshold", "threshold", "treshold", "clear_gradient"]
     for result in run_here(settings, uses=[full, decoded], env=SMALL_CHUNKS).ok():
         for error, name in zip(result["refused"], named, strict=True):
@@ -144,7 +144,7 @@ def different_settings() -> Any:
         return found
 
 
-def test_r16_ranks_that_differ_are_told_on_every_rank(run_here: Any) -> None:
+def test_ranks_that_differ_are_told_on_every_rank(run_here: Any) -> None:
     for result in run_here(different_settings, uses=[full, decoded], env=SMALL_CHUNKS).ok():
         assert result["differ"][0] == result["per key"][0] == result["only one"][0] == "MismatchError"
         assert "1.5" in result["differ"][1] and "*.bias" in result["per key"][1]
@@ -179,7 +179,7 @@ def half_precision(dtypes: list[str]) -> Any:
     return wrong
 
 
-def test_r17_half_precision_is_compressed_as_float32_is(run_here: Any) -> None:
+def test_half_precision_is_compressed_as_float32_is(run_here: Any) -> None:
     for wrong in run_here(half_precision, env=AS_CHOSEN, args={"dtypes": ["float16", "bfloat16"]}).ok():
         assert wrong == []
 
@@ -216,7 +216,7 @@ def bad_batches() -> Any:
         return [one_bad_batch(kv, str(bad), bad) for bad in (float("nan"), float("inf"))]
 
 
-def test_r21_a_nan_is_told_to_everybody_and_leaves_no_trace(run_here: Any) -> None:
+def test_a_nan_is_told_to_everybody_and_leaves_no_trace(run_here: Any) -> None:
     uses = [full, one_bad_batch]
     for rank, found in enumerate(run_here(bad_batches, workers=3, servers=2, uses=uses, env=SMALL_CHUNKS).ok()):
         for key, result in zip(("nan", "inf"), found, strict=True):
@@ -258,7 +258,7 @@ def a_model() -> Any:
         }
 
 
-def test_r25_small_and_named_keys_go_raw_and_none_takes_more_bytes_than_raw(run_here: Any) -> None:
+def test_small_and_named_keys_go_raw_and_none_takes_more_bytes_than_raw(run_here: Any) -> None:
     for result in run_here(a_model, uses=[full], env=CHUNKS).ok():
         assert result["values"] == [0.25, 0.0, 0.25, 0.0]
         assert result["sent"] == {"bias": 40, "matrix": 250_000, "head.weight": 20_000, "tail": 8}

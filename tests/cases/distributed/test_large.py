@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from typing import Any
 
@@ -12,7 +11,7 @@ import pytest
 
 import kvstore
 
-NEEDED = 20 << 30
+NEEDED = 12 << 30
 """Bytes of free memory for the large arrays: two values on the servers, one of them twice on the worker, and room."""
 
 LIMITS = {
@@ -61,7 +60,7 @@ def check(result: Any, sizes: dict[str, int], workers: int) -> None:
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_r08_arrays_far_beyond_every_limit_of_a_message(run_job: Any, servers: int) -> None:
+def test_arrays_far_beyond_every_limit_of_a_message(run_job: Any, servers: int) -> None:
     sizes = {"int8": 50_016, "float32": 25_003}
     args = {"sizes": sizes, "workers": 2}
     for result in run_job(pushed_and_pulled, servers=servers, args=args, uses=[pattern], env=LIMITS).ok():
@@ -70,9 +69,9 @@ def test_r08_arrays_far_beyond_every_limit_of_a_message(run_job: Any, servers: i
 
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
-def test_r08_arrays_past_2_gb_and_31_bits(run_job: Any, servers: int) -> None:
-    if os.environ.get("GRADKV_TEST_SIZE") == "small" or psutil.virtual_memory().available < NEEDED:
-        pytest.skip("needs 20 GB of free memory, and GRADKV_TEST_SIZE other than small")
+def test_arrays_past_2_gb_and_31_bits(run_job: Any, servers: int) -> None:
+    if psutil.virtual_memory().available < NEEDED:
+        pytest.skip("needs 12 GiB of free memory")
     sizes = {"int8": 2**31 + 16, "float32": 590_000_000}
     job = run_job(
         pushed_and_pulled, workers=1, servers=servers, args={"sizes": sizes, "workers": 1}, uses=[pattern],

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import numpy as np
@@ -10,8 +9,7 @@ import pytest
 
 import kvstore
 
-SMALL = os.environ.get("GRADKV_TEST_SIZE") == "small"
-WORKERS, SERVERS, ROUNDS = (3, 2, 100) if SMALL else (16, 4, 1000)
+WORKERS, SERVERS, ROUNDS = 16, 4, 1000
 
 
 def train_long(rounds: int) -> Any:
@@ -40,7 +38,7 @@ def train_long(rounds: int) -> Any:
         return found
 
 
-@pytest.mark.full_size
+@pytest.mark.slow
 def test_a_long_job_needs_no_more_than_a_short_one(run_job: Any) -> None:
     job = run_job(train_long, WORKERS, SERVERS, args={"rounds": ROUNDS}, options=["--dashboard", "off"], timeout=900.0)
     early, late = job.ok()[0]

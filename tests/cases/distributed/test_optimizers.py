@@ -85,7 +85,7 @@ def by_norm_of_one_array() -> Any:
     return value
 
 
-def test_r06_any_number_of_servers_gives_what_one_gives(run_here: Any) -> None:
+def test_any_number_of_servers_gives_what_one_gives(run_here: Any) -> None:
     one_server, three_servers = (
         run_here(shapes_and_rules, servers=servers, uses=[values], modules=OWN_RULES, env=SMALL_CHUNKS).ok()
         for servers in (1, 3)
@@ -153,7 +153,7 @@ def resumed(folder: str, rules: dict[str, dict[str, Any]], third: dict[str, Any]
         return found
 
 
-def test_r27_three_steps_saved_and_one_more_are_four(run_here: Any, tmp_path: Path) -> None:
+def test_three_steps_saved_and_one_more_are_four(run_here: Any, tmp_path: Path) -> None:
     saved = run_here(training, args={"folder": str(tmp_path), "rules": RULES}, uses=[values], env=SMALL_CHUNKS).ok()
     third = {name: saved[0][f"{name} 3"] for name in RULES}
     args = {"folder": str(tmp_path), "rules": RULES, "third": third, "names": list(RULES)}
@@ -202,7 +202,7 @@ def other_keys(folder: str) -> None:
         kv.save_optimizer_states(f"{folder}/adam.states")
 
 
-def test_r27_damaged_and_foreign_files_change_nothing(run_here: Any, tmp_path: Path) -> None:
+def test_damaged_and_foreign_files_change_nothing(run_here: Any, tmp_path: Path) -> None:
     run_here(other_keys, args={"folder": str(tmp_path)}, uses=[values], env=SMALL_CHUNKS)
     good = (tmp_path / "other.all").read_bytes()
     (tmp_path / "cut").write_bytes(good[:-100])

@@ -63,7 +63,7 @@ def use_own_rules() -> Any:
         return [unknown, took, values, steep, float(after.min())]
 
 
-def test_r28_own_optimizers_run_on_the_servers_or_tell_what_to_do(run_job: Any) -> None:
+def test_own_optimizers_run_on_the_servers_or_tell_what_to_do(run_job: Any) -> None:
     result = run_job(use_own_rules, workers=2, servers=2, env=ENV, modules={"own_rule": OWN_RULE})
     for unknown, took, values, steep, after in result.ok():
         name, text, _ = unknown
@@ -104,7 +104,7 @@ def train_asynchronously() -> Any:
     }  # fmt: skip
 
 
-def test_r29_asynchronous_training_needs_an_optimizer_and_counts_every_push(run_here: Any) -> None:
+def test_asynchronous_training_needs_an_optimizer_and_counts_every_push(run_here: Any) -> None:
     for found in run_here(train_asynchronously, workers=3, servers=2, env=ENV).ok():
         assert found["initial"], "the first pull gives rank 0's value"
         for name, text, _ in found["without"]:

@@ -73,7 +73,7 @@ def early_pull() -> Any:
         return {"early": early, "many": pulled, "unknown": unknown, "ghost": ghost, "after": after}
 
 
-def test_r01_a_pull_waits_for_rank_0s_value(run_here: Any) -> None:
+def test_a_pull_waits_for_rank_0s_value(run_here: Any) -> None:
     first, second = run_here(early_pull, uses=[full]).ok()
     for result in (first, second):
         assert result["early"] == [7.0] * 64
@@ -120,7 +120,7 @@ def many_kinds_of_keys() -> Any:
         }  # fmt: skip
 
 
-def test_r04_keys_are_never_aliases(run_here: Any) -> None:
+def test_keys_are_never_aliases(run_here: Any) -> None:
     for result in run_here(many_kinds_of_keys, workers=2, servers=1, uses=[full]).ok():
         assert result["separately"] == result["mixed"] == [2.0 * number for number in range(12)]
         assert [error[0] for error in result["refused"]] == ["ParameterError"] * 7
@@ -160,7 +160,7 @@ def overwriting() -> Any:
         }  # fmt: skip
 
 
-def test_r05_broadcast_overwrites_and_starts_residuals_and_state_afresh(run_here: Any) -> None:
+def test_broadcast_overwrites_and_starts_residuals_and_state_afresh(run_here: Any) -> None:
     for result in run_here(overwriting, servers=3, uses=[full], env=SMALL_CHUNKS).ok():
         assert result["again"][0] == "KeyExistsError" and result["again"][2]["key"] == "w"
         assert result["kept"] == 1.0 and result["overwritten"] == 2.0
@@ -197,7 +197,7 @@ def strided(layouts: list[str]) -> Any:
     return wrong
 
 
-def test_r10_any_layout_gives_what_the_contiguous_copy_gives(run_here: Any) -> None:
+def test_any_layout_gives_what_the_contiguous_copy_gives(run_here: Any) -> None:
     for wrong in run_here(strided, args={"layouts": LAYOUTS}, uses=[laid_out], env=SMALL_CHUNKS).ok():
         assert wrong == []
 
@@ -214,7 +214,7 @@ def channels_last() -> Any:
         return bool(torch.equal(out, plain * kv.num_workers)), strides_kept, bool(torch.equal(kv.pull("w"), out))
 
 
-def test_r10_torch_channels_last(run_here: Any) -> None:
+def test_torch_channels_last(run_here: Any) -> None:
     pytest.importorskip("torch")
     assert run_here(channels_last, workers=1, servers=1).ok() == [[True, True, True]]
 
@@ -247,7 +247,7 @@ def edge_shapes() -> Any:
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-def test_r11_edge_shapes_keep_shape_and_type_and_sum_exactly(run_here: Any, servers: int) -> None:
+def test_edge_shapes_keep_shape_and_type_and_sum_exactly(run_here: Any, servers: int) -> None:
     for wrong in run_here(edge_shapes, workers=2, servers=servers).ok():
         assert wrong == []
 
@@ -274,7 +274,7 @@ def sums_and_steps(average: bool) -> Any:
 
 
 @pytest.mark.parametrize(("workers", "average"), [(1, False), (3, False), (3, True)])
-def test_r12_pushes_are_added_unless_the_mean_is_asked_for(run_here: Any, workers: int, average: bool) -> None:
+def test_pushes_are_added_unless_the_mean_is_asked_for(run_here: Any, workers: int, average: bool) -> None:
     rng = np.random.default_rng(3)
     inputs, target = rng.standard_normal((12, 5)).astype(np.float32), rng.standard_normal(12).astype(np.float32)
     expected, velocity = np.zeros(5), np.zeros(5)

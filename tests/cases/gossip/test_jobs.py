@@ -28,7 +28,7 @@ def differ(rank: int, round: int, model: Model) -> None:
 
 @pytest.mark.parametrize("links", [{}, {"b_thres": 0}], ids=["fast links first", "all links alike"])
 @pytest.mark.parametrize("peers", [1, 2, 3, 4, 5, 7])
-def test_r53_any_number_of_peers(peers: int, links: dict[str, int]) -> None:
+def test_any_number_of_peers(peers: int, links: dict[str, int]) -> None:
     """Every round is a matching; who idles takes turns; models keep their mean and come together."""
     cluster = GossipCluster(peers, seed=peers, step=differ, settings={"c": 1, **links})
     cluster.train(1)
@@ -61,13 +61,13 @@ def mix(rounds: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("peers", [1, 3])
-def test_r53_real_processes(run_job: Any, peers: int) -> None:
+def test_any_number_of_peers_average_in_real_processes(run_job: Any, peers: int) -> None:
     for rounds, spread, least, most in run_job(mix, peers, 0, options=GOSSIP, args={"rounds": 30}, env=PATIENT).ok():
         assert rounds["done"] + rounds["idle"] == 30
         assert (spread, least, most) == (0, 5 + (peers - 1) / 2, 5 + (peers - 1) / 2)
 
 
-def test_r55_late_joiners() -> None:
+def test_workers_may_join_late() -> None:
     """Alone, then three at once: each has a model that some member had, and takes part at once; nobody stalls."""
     seen: set[bytes] = set()
 
@@ -93,7 +93,7 @@ def test_r55_late_joiners() -> None:
     )
 
 
-def test_r55_a_joiner_waits_for_a_job_that_is_not_complete(by_hand: Any) -> None:
+def test_a_joiner_waits_for_a_job_that_is_not_complete(by_hand: Any) -> None:
     """Then one joins while the others train: real processes, started one by one."""
     by_hand.scheduler(2, 0, *GOSSIP)
     first = by_hand.worker("first", train_until_told)

@@ -12,7 +12,7 @@ from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 
 
 @pytest.mark.parametrize("measured", [True, False])
-def test_r56_bad_measurements_still_give_valid_pairs_on_good_links(measured: bool) -> None:
+def test_bad_measurements_still_give_valid_pairs_on_good_links(measured: bool) -> None:
     peers, rounds = 6, 500
     book, matcher = SpeedBook(56), Matcher(56, 20)
     for rank in range(peers):
@@ -42,7 +42,7 @@ def test_r56_bad_measurements_still_give_valid_pairs_on_good_links(measured: boo
         assert all(at_random / 2 < times < at_random * 2 for times in used.values())
 
 
-def test_r56_partners_select_alike_rounds_differ_and_everything_is_exchanged() -> None:
+def test_partners_select_alike_rounds_differ_and_everything_is_exchanged() -> None:
     elements, c = 10_000, 20
     drawn = [masks(56, round, [elements], c)[0] for round in range(1, 10 * c + 1)]
     assert all(np.array_equal(mask, masks(56, round, [elements], c)[0]) for round, mask in enumerate(drawn, 1))

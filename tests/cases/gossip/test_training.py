@@ -12,7 +12,7 @@ import pytest
 
 pytestmark = pytest.mark.skipif(find_spec("sklearn") is None, reason="scikit-learn is not installed")
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "accuracy" / "gossip.py"
-ROUNDS = "300" if os.environ.get("GRADKV_TEST_SIZE") == "small" else "3000"
+ROUNDS = "3000"
 
 
 def train(*options: str) -> dict[str, tuple[float, float, float]]:
@@ -26,8 +26,7 @@ def train(*options: str) -> dict[str, tuple[float, float, float]]:
 
 
 @pytest.mark.slow
-@pytest.mark.full_size
-def test_a11_mean_model_is_as_good_as_synchronous_sgd_for_an_eightieth_of_the_traffic() -> None:
+def test_mean_model_is_as_good_as_synchronous_sgd_for_an_eightieth_of_the_traffic() -> None:
     exchanges = ("--exchange", "synchronous SGD", "--exchange", "gossip, c = 100")
     found = train("--seeds", "2", "--rounds", ROUNDS, "--dealt", "alike", *exchanges)
     (synchronous, _, all_bytes), (gossip, _, some_bytes) = found["synchronous SGD"], found["gossip, c = 100"]

@@ -31,7 +31,7 @@ def test_different_compression_is_an_error_on_every_rank(make_job: MakeJob) -> N
         np.testing.assert_array_equal(values, np.full(64, 1.5))
 
 
-def test_r16_a_rank_that_does_not_call_is_named_and_nothing_is_in_force(make_job: MakeJob) -> None:
+def test_a_rank_that_does_not_call_is_named_and_nothing_is_in_force(make_job: MakeJob) -> None:
     job = make_job(2, timeout=2.0)
     with pytest.raises(OperationTimeoutError, match="worker 1"):
         job.stores[0].set_gradient_compression({"type": "2bit", "threshold": 1.0})

@@ -8,7 +8,7 @@ import pytest
 from kvstore.gossip.mask import masks, round_seed, selected
 
 
-def test_a6_positions_are_the_recorded_ones() -> None:
+def test_positions_are_the_recorded_ones() -> None:
     found = selected(1, 5, 0, 7_025_886, 100)
     assert found[:10].tolist() == [60, 161, 210, 219, 296, 347, 354, 403, 485, 514]
     assert found.dtype == np.int64 and (len(found), int(found.sum())) == (69_870, 245_040_845_494)

@@ -63,9 +63,8 @@ def _main(*options: str) -> int:
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Run:
     """Two workers, two servers."""
-    seeds = "1" if os.environ.get("GRADKV_TEST_SIZE") == "small" else "5"
     folder = tmp_path_factory.mktemp("demo") / "new" / "folder"
-    return _run(folder, "--epochs", str(EPOCHS), "--seeds", seeds, timeout=600)
+    return _run(folder, "--epochs", str(EPOCHS), "--seeds", "5", timeout=600)
 
 
 @pytest.mark.parametrize(("compressed", "code"), [(0.94, 0), (0.965, 0), (0.925, 1)])

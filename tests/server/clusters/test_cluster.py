@@ -5,7 +5,6 @@ Scheduler, servers and workers run on simulated time; each machine's `validate` 
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -23,7 +22,7 @@ Array = np.ndarray[Any, Any]
 
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.01, duplicate=0.05)
 SIZES = {"small": 10, "one chunk": 64, "spread": 300}
-SEEDS = 12 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 200
+SEEDS = 200
 
 
 def gradient(seed: int, key: str, rank: int, number: int) -> Array:

@@ -22,9 +22,7 @@ Strike = Callable[[Any], object]
 
 EVENTS = 30
 """A round has about 24."""
-SMALL = os.environ.get("GRADKV_TEST_SIZE") == "small"
 FULL = os.environ.get("GRADKV_TEST_SIZE") == "full"
-STEP = 3 if SMALL else 1
 KINDS = ("kill", "stop", "pause", "cut", "disconnect", "scheduler")
 FAULTS: dict[str, tuple[Strike, int]] = {
     "worker 0 dies": (lambda cluster: cluster.simulator.kill("worker-0"), 1),
@@ -57,7 +55,7 @@ def suffer(make_cluster: MakeCluster, strikes: Iterable[tuple[int, Strike]], mis
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_at_every_event_of_a_round(make_cluster: MakeCluster, fault: str) -> None:
     strike, missing = FAULTS[fault]
-    for after in range(0, EVENTS, STEP):
+    for after in range(EVENTS):
         suffer(make_cluster, [(after, strike)], missing)
 
 
@@ -65,8 +63,8 @@ def test_a_fault_at_every_event_of_a_round(make_cluster: MakeCluster, fault: str
 def test_two_faults_at_once(make_cluster: MakeCluster, seed: int) -> None:
     chance = random.Random(seed)
     (fault, lacks), (other, lacks_too) = chance.sample(list(FAULTS.values()), 2)
-    first = chance.randrange(0, EVENTS, STEP)
-    suffer(make_cluster, [(first, fault), (first + chance.randrange(0, EVENTS, STEP), other)], lacks + lacks_too)
+    first = chance.randrange(EVENTS)
+    suffer(make_cluster, [(first, fault), (first + chance.randrange(EVENTS), other)], lacks + lacks_too)
 
 
 def harm(cluster: Any, kind: str, worker: Any, chance: random.Random) -> None:
@@ -91,7 +89,7 @@ def harm(cluster: Any, kind: str, worker: Any, chance: random.Random) -> None:
             restart(cluster)
 
 
-@pytest.mark.parametrize("seed", range(2000 if FULL else 12 if SMALL else 20))
+@pytest.mark.parametrize("seed", range(2000 if FULL else 20))
 def test_every_push_counts_once_through_random_faults(make_cluster: MakeCluster, seed: int) -> None:
     """Each round has one or two faults, and newcomers replace the lost. The weights add up all that was applied."""
     chance = random.Random(seed)

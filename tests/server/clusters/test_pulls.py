@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -21,7 +20,7 @@ Array = np.ndarray[Any, Any]
 
 SHAPE = (20, 30)  # 10 chunks of 64 elements, the last one shorter
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.01, duplicate=0.05)
-SEEDS = 6 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 40
+SEEDS = 40
 PULLS = {"type": "2bit", "pull": "eden"}
 """The codec of pushes is given with each push here."""
 ROUNDS = 12

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -19,7 +18,7 @@ Array = np.ndarray[Any, Any]
 ROUGH = Faults(delay=(0.0002, 0.05), stall=0.02, stall_seconds=3.0, disconnect=0.01, duplicate=0.05)
 SIZES = {"small": 10, "spread": 300}
 ROUNDS = 8
-SEEDS = 10 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 200
+SEEDS = 200
 
 
 def gradient(key: str, rank: int, number: int) -> Array:

@@ -25,7 +25,7 @@ def check_matching(graph: NDArray[np.bool_], edges: NDArray[np.intp]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a1_matchings_have_as_many_edges_as_the_best(seed: int) -> None:
+def test_matchings_have_as_many_edges_as_the_best(seed: int) -> None:
     rng = np.random.default_rng(seed)
     for _ in range(20):
         graph = random_graph(rng, int(rng.integers(0, 40)))
@@ -34,7 +34,7 @@ def test_a1_matchings_have_as_many_edges_as_the_best(seed: int) -> None:
 
 @pytest.mark.parametrize("count", [127, 128, 129, 130, 257])
 @pytest.mark.parametrize("density", [0.01, 0.3])
-def test_a1_large_graphs_too(count: int, density: float) -> None:
+def test_matchings_of_large_graphs_are_maximal(count: int, density: float) -> None:
     upper = np.triu(np.random.default_rng(count).random((count, count)) < density, 1)
     graph = upper | upper.T
     check_matching(graph, heaviest_matching(graph.astype(int)))

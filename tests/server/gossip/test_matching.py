@@ -57,7 +57,7 @@ def mixing(pairing: Pairing, members: Sequence[int]) -> Matrix:
 
 
 @pytest.mark.parametrize("variant", ["bridge", "paper"])
-def test_a2_mixing_averages_in_every_round_while_workers_come_and_go(variant: str) -> None:
+def test_mixing_averages_in_every_round_while_workers_come_and_go(variant: str) -> None:
     rng, matcher = np.random.default_rng(2), Matcher(2, 5, variant)
     speeds = uniform(1200, 2) * (rng.random((1200, 1200)) < 0.9)
     speeds = symmetric(np.where(rng.random((1200, 1200)) < 0.2, UNKNOWN, speeds))
@@ -91,7 +91,7 @@ MATRICES = {
 
 @pytest.mark.parametrize("matrix", MATRICES)
 @pytest.mark.parametrize("variant", ["bridge", "paper"])
-def test_a3_pairs_of_any_window_connect_all_workers(matrix: str, variant: str) -> None:
+def test_pairs_of_any_window_connect_all_workers(matrix: str, variant: str) -> None:
     (speeds, threshold), t_thres = MATRICES[matrix], 10
     count = len(speeds)
     matcher = new_matcher(count, t_thres, variant, seed=3)

@@ -14,8 +14,7 @@ from kvstore.server.measure.gossip import Scheme, cities, exchanges, mix, read_s
 
 
 @pytest.mark.slow
-@pytest.mark.full_size
-def test_a4_a5_fast_links_are_used_and_models_mix_all_the_same() -> None:
+def test_fast_links_are_used_and_models_mix_all_the_same() -> None:
     speeds, settings = uniform(32, 0), GossipSettings(b_thres=3.0)
     adaptive = simulate(Scheme.ADAPTIVE, speeds, settings, 1000, 10**6)
     random = simulate(Scheme.RANDOM, speeds, settings, 3000, 10**6)
@@ -25,7 +24,7 @@ def test_a4_a5_fast_links_are_used_and_models_mix_all_the_same() -> None:
     assert adaptive.time_to(0.1) < random.time_to(0.1) / 20
 
 
-def test_a8_random_pairs_shrink_the_distance_as_theory_says() -> None:
+def test_random_pairs_shrink_the_distance_as_theory_says() -> None:
     workers, c, rounds, elements = 32, 10, 60, 20_000
     settings = GossipSettings(c=c, seed=8)
     models = np.random.default_rng(8).standard_normal((workers, elements))

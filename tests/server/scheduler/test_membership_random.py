@@ -5,7 +5,6 @@ The simulator calls `validate()` of both machines after every step.
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Iterable, Sequence
 
@@ -22,7 +21,7 @@ from kvstore.terms import Frame, Role
 from tests.simulator.network import Faults
 from tests.simulator.simulator import Simulator
 
-SEEDS = 40 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 200
+SEEDS = 200
 CONFIG = Config(num_workers=3, num_servers=2, heartbeat=1.0, dead_after=6.0, timeout=60.0, retry=2.0)
 EVERYBODY = [(Role.WORKER, rank) for rank in range(3)] + [(Role.SERVER, rank) for rank in range(2)]
 ENDPOINT = "memory://scheduler"

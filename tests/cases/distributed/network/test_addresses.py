@@ -66,7 +66,7 @@ def listening(processes: list[psutil.Process]) -> set[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("host", ["localhost", HOST_NAME, "[::1]"])  # and by address in all other tests
-def test_r42_the_scheduler_may_be_named_in_every_way(run_job: Any, host: str) -> None:
+def test_the_scheduler_may_be_named_in_every_way(run_job: Any, host: str) -> None:
     result = run_job(train, workers=1, servers=1, env=ENV, options=["--host", host])
     [[value, [endpoint]]] = result.ok()
     assert value == 1.0
@@ -114,7 +114,7 @@ def forwarder(host: str, to: tuple[str, int]) -> Iterator[int]:
         end.close()
 
 
-def test_r42_a_virtual_address_works_with_the_bind_option(by_hand: Any) -> None:
+def test_a_virtual_address_works_with_the_bind_option(by_hand: Any) -> None:
     virtual = "127.0.0.77"
     by_hand.scheduler(1, 1, "--host", "127.0.0.1", env={**ENV, "DMLC_PS_ROOT_URI": virtual})
     with forwarder(virtual, ("127.0.0.1", int(by_hand.environment["DMLC_PS_ROOT_PORT"]))) as port:
@@ -126,7 +126,7 @@ def test_r42_a_virtual_address_works_with_the_bind_option(by_hand: Any) -> None:
     assert by_hand.result("worker")[0] == 1.0
 
 
-def test_r42_an_address_of_another_machine_names_the_bind_option(end_of: Callable[..., tuple[int, str, float]]) -> None:
+def test_an_address_of_another_machine_names_the_bind_option(end_of: Callable[..., tuple[int, str, float]]) -> None:
     arguments = ["scheduler", "-n", "1", "-s", "1", "--port", "0", "--root-uri"]
     code, output, _ = end_of(*arguments, "203.0.113.7", "--insecure")
     assert code == 2 and "203.0.113.7" in output and "Traceback" not in output
@@ -138,7 +138,7 @@ def test_r42_an_address_of_another_machine_names_the_bind_option(end_of: Callabl
 # --- R43: the wrong interface -------------------------------------------------------------------------------------
 
 
-def test_r43_the_interface_and_the_node_host_decide_what_is_announced(run_job: Any) -> None:
+def test_the_interface_and_the_node_host_decide_what_is_announced(run_job: Any) -> None:
     lo = run_job(train, workers=1, servers=1, env=ENV, options=["--interface", "lo"])
     [[value, [endpoint]]] = lo.ok()
     assert value == 1.0 and endpoint.startswith("tcp://127.0.0.1:")
@@ -147,7 +147,7 @@ def test_r43_the_interface_and_the_node_host_decide_what_is_announced(run_job: A
     assert value == 1.0 and endpoint.startswith("tcp://localhost:")
 
 
-def test_r43_an_interface_that_does_not_exist_lists_those_that_do(run_job: Any) -> None:
+def test_an_interface_that_does_not_exist_lists_those_that_do(run_job: Any) -> None:
     began = time.monotonic()
     result = run_job(train, workers=1, servers=1, env=ENV, options=["--interface", "nope7", "--grace", "0.5"])
     assert result.code not in (0, None) and time.monotonic() - began < SOON
@@ -159,7 +159,7 @@ def test_r43_an_interface_that_does_not_exist_lists_those_that_do(run_job: Any) 
 # --- R44: ports ---------------------------------------------------------------------------------------------------
 
 
-def test_r44_an_occupied_port_is_named_and_nothing_is_left(run_job: Any) -> None:
+def test_an_occupied_port_is_named_and_nothing_is_left(run_job: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         began = time.monotonic()
@@ -178,7 +178,7 @@ def hold() -> Any:
         return float(value.min())
 
 
-def test_r44_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> None:
+def test_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> None:
     root, *ports = free_ports(21)
     options = ["--dashboard", "off", "--port", str(root), "--server-env", f"KVSTORE_PORT={ports[0]}-{ports[-1]}"]
     with (
@@ -198,7 +198,7 @@ def test_r44_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> No
         assert fixed.finish().ok() == free.finish().ok() == [1.0]
 
 
-def test_r44_a_server_says_which_ports_are_taken(end_of: Callable[..., tuple[int, str, float]]) -> None:
+def test_a_server_says_which_ports_are_taken(end_of: Callable[..., tuple[int, str, float]]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
         job = ("-n", "1", "-s", "1", "--root-uri", "127.0.0.1", "--root-port", "9", "--transport", "tcp")

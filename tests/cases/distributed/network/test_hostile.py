@@ -188,7 +188,7 @@ def train_beside_strangers() -> Any:
     return [refused, exact, len(values)]
 
 
-def test_r50_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, tmp_path: Path) -> None:
+def test_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, tmp_path: Path) -> None:
     marker, seed = tmp_path / "executed", random.randrange(1 << 16)
     with run_job.start(train_beside_strangers, workers=2, servers=2, env=ENV, options=NO_PAGE) as job:
         job.wait_for("ready0")

@@ -52,7 +52,7 @@ def tell_rank() -> Any:
         return kv.rank
 
 
-def test_r36_the_rank_is_the_given_id_whatever_the_order(by_hand: Any) -> None:
+def test_the_rank_is_the_given_id_whatever_the_order(by_hand: Any) -> None:
     seed = random.randrange(1 << 16)
     order = list(range(4))
     random.Random(seed).shuffle(order)
@@ -77,7 +77,7 @@ def stay() -> Any:
         return kv.rank
 
 
-def test_r36_who_does_not_fit_is_refused_and_the_job_goes_on(by_hand: Any) -> None:
+def test_who_does_not_fit_is_refused_and_the_job_goes_on(by_hand: Any) -> None:
     by_hand.scheduler(2, 1, env=ENV)
     by_hand.server(0)
     first = by_hand.worker("first", stay, DMLC_WORKER_ID="0")
@@ -117,7 +117,7 @@ def try_to_join_and_stay() -> Any:
     return kv.rank
 
 
-def test_r36_r40_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
+def test_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
     by_hand.scheduler(2, 2, env=ENV)
     by_hand.server(1)
     by_hand.wait_until_registered(1)
@@ -138,7 +138,7 @@ def test_r36_r40_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1"])
-def test_r40_an_address_where_nothing_listens_ends_in_time(host: str, closed_port: Callable[[str], int]) -> None:
+def test_an_address_where_nothing_listens_ends_in_time(host: str, closed_port: Callable[[str], int]) -> None:
     port = closed_port(host)
     began = time.monotonic()
     with pytest.raises(JoinError) as raised:
@@ -150,7 +150,7 @@ def test_r40_an_address_where_nothing_listens_ends_in_time(host: str, closed_por
         assert part in str(raised.value)
 
 
-def test_r40_a_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def unknown(*_: Any, **__: Any) -> None:  # the machine's own name service may take its time
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -161,7 +161,7 @@ def test_r40_a_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPat
     assert raised.value.address == "no-such-host.invalid" and time.monotonic() - began < SOON
 
 
-def test_r40_check_tells_what_is_reachable(
+def test_check_tells_what_is_reachable(
     by_hand: Any, end_of: Callable[..., tuple[int, str, float]], closed_port: Callable[[str], int]
 ) -> None:
     port = str(closed_port("127.0.0.2"))
@@ -197,13 +197,13 @@ def plain(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 
 
 @pytest.mark.parametrize("role", ["worker", "server", "scheduler", "nonsense"])
-def test_r49_import_never_blocks(role: str) -> None:
+def test_import_never_blocks(role: str) -> None:
     environment = {**os.environ, "DMLC_ROLE": role, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": "x"}
     done = subprocess.run([sys.executable, "-c", "import kvstore"], env=environment, timeout=60, check=False)
     assert done.returncode == 0
 
 
-def test_r49_missing_variables_are_listed_with_the_launch_command(plain: pytest.MonkeyPatch) -> None:
+def test_missing_variables_are_listed_with_the_launch_command(plain: pytest.MonkeyPatch) -> None:
     plain.setenv("DMLC_NUM_SERVER", "2")
     with pytest.raises(ConfigError) as raised:
         kvstore.create("dist_sync")
@@ -224,7 +224,7 @@ def test_r49_missing_variables_are_listed_with_the_launch_command(plain: pytest.
         ("DMLC_WORKER_ID", "3", ParameterError, ["DMLC_WORKER_ID", "3", "0 to 1"]),
     ],
 )
-def test_r49_wrong_settings_are_named(
+def test_wrong_settings_are_named(
     plain: pytest.MonkeyPatch, variable: str, value: str, kind: type[Exception], parts: list[str]
 ) -> None:
     settings = {
@@ -239,7 +239,7 @@ def test_r49_wrong_settings_are_named(
         assert part in str(raised.value)
 
 
-def test_r49_an_unknown_store_comes_with_near_names(plain: pytest.MonkeyPatch) -> None:
+def test_an_unknown_store_comes_with_near_names(plain: pytest.MonkeyPatch) -> None:
     with pytest.raises(UnknownNameError, match=r"'dist_snyc'.*closest match first: dist_sync, dist_async"):
         kvstore.create("dist_snyc")
 
@@ -252,7 +252,7 @@ def attributes(name: str) -> Any:
             return [kv.type, kv.rank, kv.num_workers, type(error).__name__]
 
 
-def test_r49_rank_workers_and_type_are_right_on_all_stores(run_job: Any) -> None:
+def test_rank_workers_and_type_are_right_on_all_stores(run_job: Any) -> None:
     assert [attributes(name) for name in ("local", "device")] == [
         [name, 0, 1, "ParameterError"] for name in ("local", "device")
     ]

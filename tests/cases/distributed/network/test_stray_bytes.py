@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 import re
 import socket
@@ -20,8 +19,6 @@ import kvstore
 from kvstore.config import Config
 from kvstore.network.zmq import ZmqTransport
 from tests.cases.conftest import PATIENCE
-
-FULL = os.environ.get("GRADKV_TEST_SIZE") == "full"
 
 
 def tls_hello():
@@ -91,7 +88,7 @@ def listening_sockets(*roots):
 
 @pytest.mark.parametrize(
     ("kind", "insecure"),
-    [("dist_sync", "1"), *([("dist_sync", ""), ("dist_gossip", "1"), ("dist_gossip", "")] if FULL else [])],
+    [("dist_sync", "1"), ("dist_sync", ""), ("dist_gossip", "1"), ("dist_gossip", "")],
 )
 def test_a_job_keeps_training_after_stray_bytes_at_every_socket(run_job, kind, insecure):
     gossip = kind == "dist_gossip"

@@ -94,7 +94,7 @@ def check_save(found: Any, role: str) -> None:
 
 
 @pytest.mark.parametrize(("role", "rank"), [("worker", 2), ("server", 1), ("scheduler", 0)])
-def test_r30_survivors_learn_who_died_under_the_launcher(run_job: Any, role: str, rank: int) -> None:
+def test_survivors_learn_who_died_under_the_launcher(run_job: Any, role: str, rank: int) -> None:
     # Workers and servers: long before their silence tells, because the launcher has seen them end.
     env = SOON if role == "scheduler" else {**SOON, "KVSTORE_DEAD_AFTER": "40"}
     with run_job.start(train_until_error, workers=3, servers=2, env=env) as job:
@@ -111,7 +111,7 @@ def test_r30_survivors_learn_who_died_under_the_launcher(run_job: Any, role: str
 
 
 @pytest.mark.parametrize(("role", "rank"), [("worker", 2), ("server", 1), ("scheduler", 0)])
-def test_r30_survivors_learn_who_died_from_heartbeats(by_hand: Any, role: str, rank: int) -> None:
+def test_survivors_learn_who_died_from_heartbeats(by_hand: Any, role: str, rank: int) -> None:
     started = start(by_hand, 3, 2)
     by_hand.wait_for("five0", "five1", "five2")
     killed = time.time()
@@ -169,7 +169,7 @@ def unequal_rounds() -> Any:
     return [errors, time.monotonic() - began, wanted, kv.num_dead_node()]
 
 
-def test_r31_a_worker_that_left_is_named_with_its_last_round(run_job: Any) -> None:
+def test_a_worker_that_left_is_named_with_its_last_round(run_job: Any) -> None:
     errors, took, wanted, dead = run_job(unequal_rounds, workers=2, servers=2, env=SOON).results[1]
     [(name, text, facts)] = errors
     assert name == "PeerLeftError" and (facts["rank"], facts["rounds"]) == (0, 5), facts
@@ -201,7 +201,7 @@ def watch_a_stopped_worker() -> Any:
     return [error, took, *dead]
 
 
-def test_r35_a_stopped_worker_is_declared_dead_and_told_when_it_goes_on(by_hand: Any) -> None:
+def test_a_stopped_worker_is_declared_dead_and_told_when_it_goes_on(by_hand: Any) -> None:
     by_hand.scheduler(2, 1, env=SOON)
     by_hand.server(0)
     workers = [by_hand.worker(f"worker{rank}", watch_a_stopped_worker, DMLC_WORKER_ID=str(rank)) for rank in range(2)]
@@ -259,7 +259,7 @@ def work_without_the_store() -> Any:
     return [value.tolist(), *dead, kv.num_dead_node()]
 
 
-def test_r35_busy_workers_and_servers_are_not_declared_dead(run_job: Any) -> None:
+def test_busy_workers_and_servers_are_not_declared_dead(run_job: Any) -> None:
     """Twice KVSTORE_DEAD_AFTER: computing in Python, holding Python's lock, and a server within an update; at once."""
     env = {**SOON, "KVSTORE_HEARTBEAT": "0.25", "KVSTORE_DEAD_AFTER": "2"}
     result = run_job(work_without_the_store, workers=2, servers=1, env=env, modules={"slow": SLOW_RULE})

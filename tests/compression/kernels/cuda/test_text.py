@@ -16,9 +16,6 @@ from kvstore.compression.kernels.cuda import sources as cuda_text
 ARCHITECTURES = (75, 80, 86, 89, 90, 100, 120)
 FILES = sorted(path.stem for path in cuda_text.FOLDER.glob("*.cu"))
 PAIRS = [(name, architecture) for name in FILES for architecture in ARCHITECTURES]
-if os.environ.get("GRADKV_TEST_SIZE") == "small":  # every file once, and every architecture
-    most = max(len(FILES), len(ARCHITECTURES))
-    PAIRS = [(FILES[place % len(FILES)], ARCHITECTURES[place % len(ARCHITECTURES)]) for place in range(most)]
 
 
 class Nvrtc:

@@ -11,7 +11,7 @@ from kvstore.distributed.exchange import pull_parts, push_parts
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, RowPush, TouchedRows
 from kvstore.distributed.startup.assign import assignments, declarations
-from kvstore.errors import KVStoreError
+from kvstore.errors import ParameterError, PayloadError, ProtocolError
 from kvstore.network.messages import Assign, AssignEntry, ChunkEntry, Pull, Push, PushEntry
 from kvstore.network.messages.rows import ReadRows, RowQuery, Seed, WriteRows
 from kvstore.values.arrays import Template
@@ -133,42 +133,43 @@ def write(*frames, key="t", count=1, **fields):
     return WriteRows(sequence=1, rank=0, key=key, chunk=0, count=count, **fields), *frames
 
 
-WRONG = [
+ANSWERED_WITH_AN_ERROR = [
     *(push(frame(ids)) for ids in ([4], [1, 0], [1, 1])),
     push(frame([0])[:-1]),
     push(bytes(32), "none"),
     push(frame([0]), piece=2, pieces=2),
     push(frame([0]), pieces="many"),
     *(pull(data, by_ids=True) for data in (frame([4], []), frame([1, 0], []), b"abc")),
-    pull(by_ids=True),
     pull(start=3, count=2),
     pull(),
     pull(key="dense", count=1),
-    write(bytes(4)),
-    write(bytes(8), start=4),
-    write(bytes(8), name="state/mean"),
-    write(bytes(8), key="dense"),
-    write(frame([4]), by_ids=True),
-    write(),
-    write(seed=Seed("gauss", 1.0, 0)),
-    write(count=5, seed=Seed("normal", 1.0, 0)),
-    (ReadRows(sequence=1, rank=0, key="t", chunk=0, name="value", start=0, count=2**62),),
     *(assign(shape, "new") for shape in ((), (3, 0), (3, 65), (2**33, 1))),
     assign(key="new", chunk=1),
-    assign(key="new", digest=""),
+]
+RAISED = [
+    (pull(by_ids=True), ProtocolError),
+    (write(bytes(4)), ProtocolError),
+    (write(bytes(8), start=4), ProtocolError),
+    (write(bytes(8), name="state/mean"), ProtocolError),
+    (write(bytes(8), key="dense"), ProtocolError),
+    (write(frame([4]), by_ids=True), PayloadError),
+    (write(), ProtocolError),
+    (write(seed=Seed("gauss", 1.0, 0)), ParameterError),
+    (write(count=5, seed=Seed("normal", 1.0, 0)), ProtocolError),
+    ((ReadRows(sequence=1, rank=0, key="t", chunk=0, name="value", start=0, count=2**62),), ProtocolError),
+    (assign(key="new", digest=""), ProtocolError),
 ]
 
 
-@pytest.mark.parametrize("wrong", WRONG)
-def test_servers_refuse_malformed_rows_and_change_nothing(wrong):
+@pytest.mark.parametrize(("wrong", "raised"), [*((wrong, None) for wrong in ANSWERED_WITH_AN_ERROR), *RAISED])
+def test_servers_refuse_malformed_rows_and_change_nothing(wrong, raised):
     harness = ShardHarness()
     harness.assign("dense", np.zeros(2, np.float32))
     harness.send(0, *assign())
-    try:
-        answers = harness.send(0, *wrong)
-    except KVStoreError:
-        pass
+    if raised is None:
+        assert harness.send(0, *wrong)[0].startswith("w0 failed 1: ")
     else:
-        assert "failed" in answers[0]
+        with pytest.raises(raised):
+            harness.send(0, *wrong)
     assert harness.send(0, *pull(count=4)) == [f"w0 t@0 {[0.0] * 8}"]
     assert harness.stored_keys() == ["dense", "t"]

@@ -5,7 +5,6 @@ The simulator calls `validate()` of the coordinator after every step: nobody is 
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Callable
 
@@ -19,7 +18,7 @@ from tests.server.gossip.clusters.cluster import GossipCluster, Model, Trainer
 from tests.simulator.network import Faults
 
 WORKERS = 5
-SEEDS = 4 if os.environ.get("GRADKV_TEST_SIZE") == "small" else 12
+SEEDS = 12
 ROUGH = Faults(delay=(0.001, 0.05), stall=0.01, disconnect=0.01, duplicate=0.03)
 
 

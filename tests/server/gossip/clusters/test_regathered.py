@@ -20,7 +20,7 @@ from tests.server.gossip.clusters.cluster import GossipCluster, Model, Trainer
 from tests.simulator.network import Faults
 
 HARSH = Faults(delay=(0.001, 0.05), stall=0.08, disconnect=0.08, duplicate=0.08)
-SEEDS = range({"full": 400, "small": 8}.get(os.environ.get("GRADKV_TEST_SIZE", ""), 16))
+SEEDS = range(400 if os.environ.get("GRADKV_TEST_SIZE") == "full" else 16)
 
 
 def step(rank: int, round: int, model: Model) -> None:

@@ -1,0 +1,42 @@
+"""The package's two names, and its version."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+import kvstore
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+@pytest.mark.parametrize("order", ["gradkv, kvstore", "kvstore, gradkv"])
+def test_gradkv_and_kvstore_are_the_same_modules(order):
+    program = f"""
+for name in "{order}".split(", "):
+    __import__(f"{{name}}.bindings.flat")
+import {order}
+from gradkv import create
+from gradkv.compression.registry import register
+from gradkv.dist.store import DistStore
+assert gradkv is kvstore and create is kvstore.create
+assert register is kvstore.compression.registry.register
+assert DistStore is kvstore.distributed.store.DistStore
+print(gradkv.bindings.flat.__name__)
+"""
+    ended = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (ended.stdout, ended.stderr) == ("kvstore.bindings.flat\n", "")
+
+
+def test_a_missing_submodule_is_reported_by_the_name_that_was_asked_for():
+    with pytest.raises(ModuleNotFoundError, match=r"gradkv\.missing"):
+        import gradkv.missing  # noqa: F401
+
+
+def test_the_version_is_the_first_in_the_changelog():
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    newest = re.search(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
+    assert kvstore.__version__ == declared == newest
