@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 
 import torch
-from kvstore.bindings.frameworks import gather  # as a module, since it imports this package
 from kvstore.bindings.torch.broadcast import broadcast_bytes
+from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.checkpoint.registered import is_shareable
 from kvstore.bindings.torch.checkpoint.serialize import StateDictWrapper, deserialize, deserialize_into, serialize
 from kvstore.bindings.torch.local_steps.layout import Layout
@@ -145,7 +145,7 @@ class Checkpoints:
         with tempfile.TemporaryDirectory() as folder:
             self.save(Path(folder))
             files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
-        for others in gather.gather_states(files, device):
+        for others in gather_states(files, device):
             files = files | others
         return {"version": VERSION, "files": files}
 

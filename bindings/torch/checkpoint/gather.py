@@ -1,0 +1,166 @@
+"""Large transfers among all ranks: gathers their states for a checkpoint that is one file, and equalizes their models.
+
+On a slow link they take longer than a process group's timeout. So they are sent in pieces, each with a deadline of its
+own. Every rank takes part in every piece, so none waits in a later collective of the framework.
+"""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import timedelta
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+import torch
+import torch.distributed as dist
+from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
+from kvstore.bindings.torch.checkpoint.serialize import StateDictWrapper, deserialize, serialize
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish, sending_device, timeout_of
+from kvstore.bindings.torch.ddp.streams.connect import fastest
+from kvstore.bindings.torch.parameters import as_stored
+from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.store import KVStore
+from kvstore.terms import BROADCAST
+from kvstore.values.dtypes import NDArray
+
+PIECE_BYTES = 2**24
+_GLOO_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""The group for these transfers, by default process group."""
+
+
+def gather_states(state: Any, device: torch.device) -> list[Any]:
+    """Return the `state` of every rank on rank 0, with its tensors on the CPU, and an empty list on the others.
+
+    Every rank of the default process group calls it. Nothing is pickled, and rank 0's own state is not copied.
+
+    Args:
+        state: tensors and plain values, as for `serialize`.
+        device: where this rank trains.
+    """
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return [state]
+    data = torch.from_numpy(_serialized(state, dist.get_rank()))
+    with _connected("gathering a checkpoint", device) as channel:
+        sizes = [size for (size,) in _all_gather(channel, [len(data)])]
+        routes = [(sender, 0, size) for sender, size in enumerate(sizes) if sender]
+        received = _transfer(channel, data, routes, device)
+    if channel.rank:
+        return []
+    return [state, *(deserialize(received.pop(rank).numpy(), f"the state of rank {rank}") for rank, _, _ in routes)]
+
+
+def gather_through_store(state: Any, store: KVStore) -> list[Any]:
+    """As `gather_states`, among the workers of a store. The servers hold one worker's state at a time."""
+    if store.num_workers == 1:
+        return [state]
+    data, states = _serialized(state, store.rank), [state]
+    for sender in range(1, store.num_workers):
+        size = _relay(store, sender, np.array([len(data)]), receives=True)
+        buffer = data if store.rank == sender else np.zeros(int(size[0]), np.uint8)
+        received = _relay(store, sender, buffer, receives=store.rank == 0)
+        if store.rank == 0:
+            states.append(deserialize(received, f"the state of worker {sender}"))
+    return [] if store.rank else states
+
+
+def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[torch.Tensor] = ()) -> None:
+    """Give all ranks rank 0's parameters and buffers. Only those whose checksums differ are sent."""
+    excluded = set(map(id, exclude))
+    tensors = [
+        as_stored(t) for t in (*model.parameters(), *persistent_buffers(model).values()) if id(t) not in excluded
+    ]
+    with _connected("equalizing the model", device) as channel:
+        checksums = _all_gather(channel, [zlib.crc32(_bytes_of(tensor).numpy().data) for tensor in tensors])
+        differing = [tensor for tensor, *sums in zip(tensors, *checksums, strict=True) if len(set(sums)) > 1]
+        if not differing:
+            return
+        data = torch.cat([_bytes_of(tensor) for tensor in differing])
+        stale = [rank for rank, own in enumerate(checksums) if own != checksums[0]]
+        received = _transfer(channel, data, [(0, rank, len(data)) for rank in stale], device)
+    if channel.rank in stale:
+        parts = received[0].split([tensor.nbytes for tensor in differing])
+        for tensor, part in zip(differing, parts, strict=True):
+            tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
+
+
+def _serialized(state: Any, rank: int) -> NDArray:
+    return serialize(StateDictWrapper(lambda: state)) if rank else np.empty(0, np.uint8)
+
+
+def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.to("cpu", copy=True, memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+
+
+def _relay(store: KVStore, sender: int, array: NDArray, receives: bool) -> NDArray:
+    """Overwrite `array` with the sender's on the workers that receive. Transfers extend the barriers' deadlines."""
+    key = f"{BROADCAST}gather"
+    store.sync_initial_values([key], [np.zeros(array.shape, array.dtype)], in_place=True)
+    store.barrier()
+    if store.rank == sender:
+        store.set_value(key, array)
+    store.barrier()
+    if receives:
+        store.pull(key, array)
+    store.sync_initial_values([key], [array[:0]], in_place=True)  # an empty value frees the servers' copy
+    return array
+
+
+@contextmanager
+def _connected(purpose: str, device: torch.device) -> Iterator[Channel]:
+    """Yield a channel among all ranks, and name the purpose in its errors."""
+    world = dist.group.WORLD
+    device = sending_device(world, device)
+    if world not in _GLOO_GROUPS and _gloo_can_connect(device):
+        _GLOO_GROUPS[world] = dist.new_group(backend="gloo", timeout=_piece_timeout(device))
+    try:
+        yield Channel(_GLOO_GROUPS[world]) if world in _GLOO_GROUPS else Channel(world, device)
+    except (OperationTimeoutError, PeerLostError) as error:
+        raise type(error)(
+            f"rank {dist.get_rank()} failed while {purpose}: another rank has ended, hangs, or does not take part. "
+            f"Make the call on every rank ({error.__cause__ or error})"
+        ) from error
+
+
+def _gloo_can_connect(device: torch.device) -> bool:
+    """Without GLOO_SOCKET_IFNAME gloo may choose an address that other machines cannot reach, although NCCL works."""
+    if "gloo" in dist.get_backend_config():
+        return True
+    configured = torch.tensor([int("GLOO_SOCKET_IFNAME" in os.environ)], device=device)
+    dist.all_reduce(configured, dist.ReduceOp.MIN)
+    return bool(configured)
+
+
+def _piece_timeout(device: torch.device) -> timedelta:
+    timeout: timedelta = max(timeout_of(dist.group.WORLD, device), dist.default_pg_timeout)
+    return timeout
+
+
+def _all_gather(channel: BaseChannel, numbers: Sequence[int]) -> list[list[int]]:
+    """Return the numbers of each rank, which may need 64 bits."""
+    own = torch.tensor(numbers, dtype=torch.int64, device="cpu").view(torch.int32)
+    gathered = torch.tensor(channel.all_gather(own.tolist()), dtype=torch.int32, device="cpu")
+    found: list[list[int]] = gathered.view(torch.int64).tolist()
+    return found
+
+
+def _transfer(
+    channel: Channel, data: torch.Tensor, routes: Sequence[tuple[int, int, int]], device: torch.device
+) -> dict[int, torch.Tensor]:
+    """Send `data` along each route (sender, receiver, size) that starts here. Return the bytes received, by sender."""
+    receivers = {receiver for sender, receiver, _ in routes if sender == channel.rank}
+    received = {sender: data.new_empty(size) for sender, receiver, size in routes if receiver == channel.rank}
+    ranks, longest = range(channel.world_size), max(size for _, _, size in routes)
+    with closing(fastest(channel, _piece_timeout(device)) if longest > PIECE_BYTES else channel) as link:
+        for start in range(0, longest, PIECE_BYTES):
+            piece, nothing = data[start : start + PIECE_BYTES], data[:0]
+            targets = [received.get(rank, nothing)[start : start + PIECE_BYTES] for rank in ranks]
+            messages = [piece if rank in receivers else nothing for rank in ranks]
+            arrived = finish(link.exchange(link.tag(), messages, [len(target) for target in targets], PIECE_BYTES))
+            for target, message in zip(targets, arrived, strict=True):
+                target.copy_(message)
+    return received
