@@ -1,6 +1,7 @@
-"""Compares compressed and uncompressed gradients on models trained with Adam, in runs of equal seeds.
+"""Compares compressed and uncompressed gradients on models trained with Adam or Muon, in runs of equal seeds.
 
-    python scripts/accuracy/adam.py                                  # auto, on all tasks
+    python scripts/accuracy/adam.py                                  # auto, on the tasks with Adam
+    python scripts/accuracy/adam.py --task scratch-muon --task fine-tune-muon
     python scripts/accuracy/adam.py --task scratch --way servers --codec eden,pull=eden
 
 The workers take turns in one process. With `servers`, each gradient is encoded and decoded, and so is their sum.
@@ -33,9 +34,11 @@ from kvstore.compression.registry import parse_params
 from kvstore.server.measure.codecs import codec_fields
 from scripts.accuracy import both_ways
 from scripts.accuracy.language import language_task
+from scripts.accuracy.optimizers import adamw, muon
 
 Gradients: TypeAlias = Mapping[str, Tensor]
 STEPS = {"fine-tune": 60, "scratch": 300, "convolutions": 1500}
+STEPS |= {f"{name}-muon": STEPS[name] for name in ("fine-tune", "scratch")}
 WAYS = ("uncompressed", "servers", "hook")
 SERVER = -1
 
@@ -103,15 +106,20 @@ class Hook:
 
 
 def train_language(name: str, seed: int, workers: int, exchange: Servers | Hook) -> tuple[float, Any]:
-    """Return the held-out loss and the model."""
-    task = language_task(name)
+    """Return the held-out loss and the model. The rate warms up for a tenth of the steps, then decays to a tenth."""
+    task, steps = language_task(name.removesuffix("-muon")), STEPS[name]
     model, batches = task.model(seed), [task.batches(seed, rank) for rank in range(workers)]
-    optimizer, schedule = task.optimizer(model, STEPS[name])
-    for step in range(1, STEPS[name] + 1):
+    optimizers = (muon if name.endswith("-muon") else adamw)(model, task.rate)
+    schedules = [
+        torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(10 * (step + 1) / steps, 1 - 0.9 * step / steps))
+        for optimizer in optimizers
+    ]
+    for step in range(1, steps + 1):
         set_gradients(model, (model(batch, labels=batch).loss for batch in map(next, batches)), exchange, step)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        schedule.step()
+        for optimizer, schedule in zip(optimizers, schedules, strict=True):
+            optimizer.step()
+            schedule.step()
     return task.held_out_loss(model), model
 
 
@@ -142,7 +150,7 @@ def set_gradients(model: Any, losses: Iterator[Tensor], exchange: Servers | Hook
 
 
 @click.command(help=__doc__)
-@click.option("--task", "tasks", multiple=True, default=list(STEPS), type=click.Choice(list(STEPS)))
+@click.option("--task", "tasks", multiple=True, default=list(STEPS)[:3], type=click.Choice(list(STEPS)))
 @click.option("--way", "ways", multiple=True, default=WAYS, type=click.Choice(WAYS))
 @click.option("--codec", default="auto", show_default=True, help="TYPE[,NAME=VALUE...]")
 @click.option("--seeds", type=click.IntRange(1), default=3, show_default=True)

@@ -35,6 +35,7 @@ RAW = "raw"
 
 SETTINGS: Mapping[str, dict[str, object]] = {
     RAW: {},
+    "auto": {"type": "auto"},
     "2bit": {"type": "2bit"},
     "2bit 0.01": {"type": "2bit", "threshold": 0.01},
     "qsgd 4 bit": {"type": "qsgd", "bits": 4},

@@ -48,14 +48,6 @@ class LanguageTask:
         while True:
             yield self.train[torch.randint(len(self.train), (self.batch,), generator=generator)]
 
-    def optimizer(self, model: Any, steps: int) -> tuple[Any, Any]:
-        """Return AdamW and its schedule: warm-up for a tenth of the steps, then linear decay to a tenth of the rate."""
-        optimizer = torch.optim.AdamW(model.parameters(), self.rate, betas=(0.9, 0.95), fused=True)
-        schedule = torch.optim.lr_scheduler.LambdaLR(
-            optimizer, lambda step: min(10 * (step + 1) / steps, 1 - 0.9 * step / steps)
-        )
-        return optimizer, schedule
-
     def held_out_loss(self, model: Any) -> float:
         with torch.no_grad():
             return float(torch.stack([model(part, labels=part).loss for part in self.held_out.split(4)]).mean())

@@ -13,31 +13,10 @@ from torch.nn.functional import cross_entropy
 
 from scripts.accuracy.both_ways import convolutional, images
 from scripts.accuracy.language import LanguageTask, language_task
+from scripts.accuracy.optimizers import adamw, muon, sgd
 
 FINE_TUNING_RATE = 7e-5
 """The inner learning rate; the task's own is too high for the batch of a single worker."""
-
-
-def adamw(model: Any, rate: float) -> list[Any]:
-    return [torch.optim.AdamW(trained(model).values(), rate, betas=(0.9, 0.95), fused=True)]
-
-
-def sgd(model: Any, rate: float) -> list[Any]:
-    return [torch.optim.SGD(model.parameters(), rate, momentum=0.9, fused=True)]
-
-
-def muon(model: Any, rate: float) -> list[Any]:
-    """Muon for the hidden matrices, and AdamW for the rest."""
-    rest = trained(model)
-    hidden = [rest.pop(name) for name, weight in list(rest.items()) if weight.dim() == 2 and ".layers." in name]
-    return [
-        torch.optim.Muon(hidden, rate, adjust_lr_fn="match_rms_adamw"),
-        torch.optim.AdamW(rest.values(), rate, betas=(0.9, 0.95), fused=True),
-    ]
-
-
-def trained(model: Any) -> dict[str, Tensor]:
-    return {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
 
 
 @dataclass(frozen=True)
