@@ -27,8 +27,8 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeAlias
+from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
 from kvstore.errors import NotSupportedError, public
@@ -39,6 +39,8 @@ from kvstore.values.progress import UserState, replaced_user_state, without_own
 
 if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half of the time in which they start
     import numpy as np
+
+    from kvstore.checkpoint.interface import Checkpoints
 
 Keys: TypeAlias = Key | Sequence[Key] | Mapping[Any, Any]
 """One key, a list of keys, or a mapping from keys to arrays."""
@@ -55,10 +57,28 @@ class KVStore(BaseStore):
 
     _on_change: Callable[[tuple[int, ...]], object] | None = None
     _extrapolated: frozenset[Key] = frozenset()
-    _user_state: Mapping[str, int | float | str] = MappingProxyType({})
+    _checkpoints: Checkpoints | None = None
+
+    @property
+    def checkpoints(self) -> Checkpoints:
+        """The interface through which bindings take part in this store's checkpoints."""
+        if self._checkpoints is None:
+            from kvstore.checkpoint.interface import Checkpoints  # it needs NumPy
+
+            store = proxy(self)
+            self._checkpoints = Checkpoints(lambda path: store.save(path))
+        return self._checkpoints
+
+    @property
+    def _user_state(self) -> UserState:  # TEMPORARY
+        return self.checkpoints.user_state
+
+    @_user_state.setter
+    def _user_state(self, state: UserState) -> None:  # TEMPORARY
+        self.checkpoints.user_state = state
 
     def restore_optimizer_settings(self) -> None:
-        """In a resumed job, replace the settings of the optimizer that was just set by those of the snapshot."""
+        """In a resumed job, replace the settings of the optimizer that was just set by those of the checkpoint."""
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         """After `broadcast`, return the flat copy that compressed pulls build on, if any; see `HeldCopy.lend`."""
@@ -81,11 +101,11 @@ class KVStore(BaseStore):
 
         It maps names to numbers and strings, at most 4096 bytes as JSON. Anything else raises ParameterError.
         """
-        return without_own(self._user_state)
+        return without_own(self.checkpoints.user_state)
 
     @user_state.setter
     def user_state(self, state: UserState) -> None:
-        self._user_state = replaced_user_state(self._user_state, state)
+        self.checkpoints.user_state = replaced_user_state(self.checkpoints.user_state, state)
 
     @property
     def workers(self) -> tuple[int, ...]:
@@ -339,7 +359,11 @@ class KVStore(BaseStore):
         """Atomically save the values, optimizer, residuals, rounds, `user_state` and registered state.
 
         On a distributed store, every rank must call it. The lowest live rank writes `path`, and each rank writes its
-        local state to `path.rankN`.
+        local state to `path.rankN`. If a worker has left or was lost, a warning says whose state is missing.
+
+        Raises:
+            CheckpointError: on every rank, if one cannot write its file or serialize a registered object. The previous
+                checkpoint is unchanged.
         """
 
     @abstractmethod

@@ -22,7 +22,7 @@ def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "d
     """Broadcast rank 0's values in place: `broadcast_parameters(net.state_dict())`. Every rank must call it.
 
     Args:
-        params: a module, its `state_dict()` or its `named_parameters()`. NamedTensors may have any dtype.
+        params: a module, its `state_dict()` or its `named_parameters()`. Tensors may have any dtype.
         root_rank: must be 0; it exists for compatibility with Horovod.
 
     Raises:

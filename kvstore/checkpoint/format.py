@@ -12,7 +12,7 @@ piece by piece. A file gets the lowest version that can hold its content.
 Local and distributed stores read each other's files. A local store keeps its residuals in the same file. In a
 distributed one each rank writes them to PATH.rankN, which carries the same random id (`Checkpoint.save`) as PATH.
 
-Snapshots are written during training, so their writers pause often to leave the CPU to it (`pause_budget`).
+Periodic checkpoints are written during training, so their writers pause often to yield the CPU (`pause_budget`).
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Checkpoint:
     optimizer_name: str | None = None
     """Whose state this is, also where the specification is left out; None: no optimizer was set."""
     save: str = ""
-    """Names this save, alike in all its files; see `new_save`."""
+    """Identifies this save, and is the same in all its files; see `new_save`."""
     extra: dict[str, Any] = field(default_factory=dict)
     """Anything else, as plain JSON data."""
     digest: str = field(default="", compare=False)

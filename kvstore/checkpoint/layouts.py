@@ -1,7 +1,8 @@
-"""Finds a checkpoint in either layout, for `load` and `--resume`.
+"""Finds a checkpoint in any layout, for `load` and `--resume`.
 
 - `save` writes the file PATH, and PATH.rankN for each worker that has state of its own (`SavedFile`).
-- Periodic checkpoints lie in a directory, one file per server and worker (`periodic.Snapshot`).
+- Periodic checkpoints lie in a directory, one file per server and worker (`periodic.PeriodicCheckpoint`).
+- `LocalSteps.save_checkpoint` writes the servers' state to a file that only worker 0 can read (`OuterFile`).
 
 `save` replaces several files, so it first writes them all with the suffix `STAGED`. Renaming PATH commits the new
 checkpoint. A worker's file that was not renamed afterwards is still found, by the random id that it shares with PATH.
@@ -12,14 +13,19 @@ from __future__ import annotations
 import glob
 import json
 import logging
+from collections.abc import Container, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeAlias
+from typing import Any, TypeAlias
+
+import numpy as np
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_checkpoint, read_header, rename
-from kvstore.checkpoint.periodic import CHUNKS, Snapshot, latest_whole
+from kvstore.checkpoint.periodic import CHUNKS, PeriodicCheckpoint, latest_whole
 from kvstore.errors import CheckpointError
 from kvstore.terms import BROADCAST, Key
+from kvstore.values.dtypes import NDArray
 from kvstore.values.state import SERVER_INCREMENTS, UNSENT, VALUE
 
 log = logging.getLogger("kvstore")
@@ -27,8 +33,9 @@ log = logging.getLogger("kvstore")
 STAGED = ".new"
 
 
-class SavedFile(NamedTuple):
-    """The files of one `save`. Its methods are those of `Snapshot`, and raise CheckpointError."""
+@dataclass(frozen=True)
+class SavedFile:
+    """The files of one `save`. Its methods are those of `PeriodicCheckpoint`, and raise CheckpointError."""
 
     path: Path
 
@@ -43,7 +50,7 @@ class SavedFile(NamedTuple):
         return max(read_header(self.path).rounds.values(), default=0)
 
     def read(self) -> Checkpoint:
-        """Return what the servers held, and the registered state that all workers share."""
+        """Return the servers' state and the replicated registered state."""
         return read_checkpoint(self.path)
 
     def header(self) -> Checkpoint:
@@ -89,7 +96,60 @@ class SavedFile(NamedTuple):
         return False
 
 
-Source: TypeAlias = SavedFile | Snapshot
+@dataclass(frozen=True)
+class OuterFile(SavedFile):
+    """A file of `Checkpoints.save_servers`, as a source for `load`. The workers need no shared file system.
+
+    Attributes:
+        summary: the result of `summary_of`, which stands in for the file on workers other than 0.
+        own: this worker's codec state, as `save_servers` returned it.
+        needed: the keys to restore. Others in the file belong to an earlier model of the saving job.
+        retired: empty values for this store's keys of parameters that are no longer trained.
+    """
+
+    summary: Mapping[str, Any]
+    own: Checkpoint
+    needed: Container[Key]
+    retired: Mapping[Key, NDArray]
+
+    @staticmethod
+    def summary_of(path: Path) -> dict[str, Any]:
+        """Return the file's header as JSON data."""
+        header = read_header(path)
+        arrays, rounds = [[key, list(names)] for key, names in header.arrays.items()], list(header.rounds.items())
+        return {"arrays": arrays, "rounds": rounds, "extra": header.extra, "digest": header.digest}
+
+    @staticmethod
+    def verify(path: Path, summary: Mapping[str, Any]) -> None:
+        """Raise CheckpointError unless the file is undamaged and has this summary."""
+        if read_header(path, verify=True).digest != summary["digest"]:
+            raise CheckpointError(f"{path} belongs to another checkpoint than the file of replica 0", path=str(path))
+
+    @property
+    def round(self) -> int:
+        return max(self.header().rounds.values(), default=0)
+
+    def read(self) -> Checkpoint:
+        checkpoint = super().read()
+        checkpoint.arrays = {key: arrays for key, arrays in checkpoint.arrays.items() if key in self.needed}
+        checkpoint.steps = {key: step for key, step in checkpoint.steps.items() if key in self.needed}
+        checkpoint.arrays |= {key: {VALUE: value} for key, value in self.retired.items()}
+        return checkpoint
+
+    def header(self) -> Checkpoint:
+        summary = self.summary
+        arrays = {key: dict.fromkeys(names, np.empty(0)) for key, names in summary["arrays"]}
+        return Checkpoint(arrays, rounds=dict(summary["rounds"]), extra=summary["extra"], digest=summary["digest"])
+
+    def read_worker(self, rank: int) -> Checkpoint:
+        arrays = {key: state for key, state in self.own.arrays.items() if key in self.needed}
+        return Checkpoint(arrays, rounds=self.own.rounds)
+
+    def ranks(self) -> set[int]:
+        return set()
+
+
+Source: TypeAlias = SavedFile | PeriodicCheckpoint
 
 
 def staged(path: Path) -> Path:
@@ -116,7 +176,9 @@ def read_for_resume(source: Source) -> Checkpoint:
         only_sums = checkpoint.holds_sums(key)
         for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS) or (only_sums and name != UNSENT)]:
             del arrays[name]
-        if not arrays or is_scratch(checkpoint, key):
+        # A dense key that was pushed stays even without arrays: restoring it tells the servers its round offset.
+        pushed = checkpoint.rounds.get(key) and key not in checkpoint.tables
+        if not (arrays or pushed) or is_scratch(checkpoint, key):
             del checkpoint.arrays[key]
     return checkpoint
 
@@ -137,6 +199,6 @@ def resume_text_of(file: SavedFile) -> str:
     raise CheckpointError(f"{file} {reason}", path=str(file))
 
 
-def source_of(snapshot: Snapshot) -> Source:
+def source_of(periodic: PeriodicCheckpoint) -> Source:
     """Return the checkpoint that a result of `periodic.resumed` stands for."""
-    return snapshot if snapshot.parts else SavedFile(snapshot.folder)
+    return periodic if periodic.parts else SavedFile(periodic.folder)

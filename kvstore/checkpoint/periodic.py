@@ -1,10 +1,10 @@
-"""Periodic checkpoints (snapshots): what a job held after one round, and how they are named, found and pruned.
+"""The layout of periodic checkpoints: how their files are named, written, found, read and pruned.
 
 Each server writes its chunks to a part such as DIR/round-400.3f2a9c1e.server-0-of-2, in the format of `save`. Where the
 workers hold the model, one of them writes it as if it were one more server. The names say how many parts there are, so
-a snapshot exists as soon as its last part does. The hex digits are a hash of the job's id.
+a checkpoint exists as soon as its last part does. The hex digits are a hash of the job's id.
 
-Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can go on
+Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can resume
 without these files, which dead workers and those on other machines do not write.
 
 A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job.
@@ -36,7 +36,7 @@ from kvstore.values.streamed import interleaved
 log = logging.getLogger("kvstore")
 
 KEPT = 2
-"""Complete snapshots of a job that stay; older ones are removed."""
+"""Complete checkpoints of a job that stay; older ones are removed."""
 
 PAUSE_BUDGET = 60.0
 """Seconds that the writer of a file may spend in pauses, so that it does not slow the training down."""
@@ -47,8 +47,8 @@ _REGISTERED = re.compile(r"([0-9]+/)?kept state [0-9]+")  # in this layout, regi
 CHUNKS, _RUN = "chunks", "run"  # in the `extra` of a part
 
 
-class Snapshot(NamedTuple):
-    """Names the files of one snapshot. `job` is the job's `short_name`."""
+class PeriodicCheckpoint(NamedTuple):
+    """Names the files of one checkpoint. `job` is the job's `short_name`."""
 
     folder: Path
     round: int
@@ -67,8 +67,8 @@ class Snapshot(NamedTuple):
         return {int(name[3]) for path in files if (name := _OWN.fullmatch(path.name))}
 
     def read(self) -> Checkpoint:
-        """Return what the servers held, and the registered state that all workers share."""
-        return read_snapshot(self)
+        """Return the servers' state and the replicated registered state."""
+        return read_parts(self)
 
     def header(self) -> Checkpoint:
         """Return the same without the keys' arrays."""
@@ -80,6 +80,9 @@ class Snapshot(NamedTuple):
 
     def __str__(self) -> str:
         return f"the checkpoint of round {self.round} in {self.folder}"
+
+
+Snapshot = PeriodicCheckpoint  # TEMPORARY
 
 
 class HeldChunk(NamedTuple):
@@ -97,24 +100,24 @@ class HeldChunk(NamedTuple):
 
 
 def short_name(job: str) -> str:
-    """Return what stands for a job in the names of files."""
+    """Return the hash that identifies a job in file names."""
     return hashlib.blake2b(job.encode(), digest_size=4).hexdigest()
 
 
 def write_part(
-    snapshot: Snapshot,
+    periodic: PeriodicCheckpoint,
     part: int,
     chunks: Sequence[HeldChunk],
     optimizer: Mapping[str, Any],
     user_state: UserState,
     earlier_jobs: Sequence[str] = (),
 ) -> None:
-    """Write one part; once this job has `KEPT` complete snapshots, remove the older ones of its run.
+    """Write one part; once this job has `KEPT` complete checkpoints, remove the older ones of its run.
 
     `optimizer` is the specification of the servers' one, as plain data; empty for none. `earlier_jobs` is the result
     of `jobs_resumed`; files of any other job are never removed. Raises CheckpointError.
     """
-    checkpoint = Checkpoint(
+    content = Checkpoint(
         arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
         steps={number: chunk.step for number, chunk in enumerate(chunks)},
         optimizer=dict(optimizer) or None, optimizer_name=optimizer.get("name"),
@@ -122,58 +125,58 @@ def write_part(
         extra={
             CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
             USER_STATE: user_state,
-            _RUN: earlier_jobs[0] if earlier_jobs else snapshot.job,
+            _RUN: earlier_jobs[0] if earlier_jobs else periodic.job,
         },
     )  # fmt: skip
-    write_checkpoint(snapshot.part(part), checkpoint, PAUSE_BUDGET)
+    write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
     try:
-        rounds = [earlier.round for earlier in complete(parts_in(snapshot.folder)) if earlier.job == snapshot.job]
-        for path in snapshot.folder.iterdir() if len(rounds) >= KEPT else ():
+        rounds = [earlier.round for earlier in complete(parts_in(periodic.folder)) if earlier.job == periodic.job]
+        for path in periodic.folder.iterdir() if len(rounds) >= KEPT else ():
             name = _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)
-            if name and (name[2] in earlier_jobs or (name[2] == snapshot.job and int(name[1]) < rounds[-KEPT])):
+            if name and (name[2] in earlier_jobs or (name[2] == periodic.job and int(name[1]) < rounds[-KEPT])):
                 path.unlink(missing_ok=True)  # another server may have been faster
     except OSError as error:
-        folder = str(snapshot.folder)
+        folder = str(periodic.folder)
         raise CheckpointError(f"old checkpoints in {folder} cannot be removed: {error}", path=folder) from error
 
 
-def parts_in(folder: Path) -> dict[Snapshot, set[int]]:
-    """Return the snapshots in a folder, whole or not, each with the parts that are there. Raises OSError."""
-    found: defaultdict[Snapshot, set[int]] = defaultdict(set)
+def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
+    """Return the checkpoints in a folder, whole or not, each with the parts that are there. Raises OSError."""
+    found: defaultdict[PeriodicCheckpoint, set[int]] = defaultdict(set)
     for path in folder.iterdir():
         if name := _PART.fullmatch(path.name):
-            found[Snapshot(folder, int(name[1]), name[2], int(name[4]))].add(int(name[3]))
+            found[PeriodicCheckpoint(folder, int(name[1]), name[2], int(name[4]))].add(int(name[3]))
     return dict(found)
 
 
-def complete(found: Mapping[Snapshot, set[int]]) -> list[Snapshot]:
+def complete(found: Mapping[PeriodicCheckpoint, set[int]]) -> list[PeriodicCheckpoint]:
     """Return those of `parts_in` that have all their parts, the latest last."""
-    return sorted(snapshot for snapshot, parts in found.items() if len(parts) == snapshot.parts)
+    return sorted(periodic for periodic, parts in found.items() if len(parts) == periodic.parts)
 
 
-def run_of(snapshot: Snapshot, part: int = 0) -> str:
-    """Return the run that wrote a snapshot. In older files, which name none, each job is a run of its own."""
-    return str(read_header(snapshot.part(part)).extra.get(_RUN, snapshot.job))
+def run_of(periodic: PeriodicCheckpoint, part: int = 0) -> str:
+    """Return the run that wrote a checkpoint. In older files, which name none, each job is a run of its own."""
+    return str(read_header(periodic.part(part)).extra.get(_RUN, periodic.job))
 
 
-def resume_text(snapshot: Snapshot) -> str:
+def resume_text(periodic: PeriodicCheckpoint) -> str:
     """Return the value of KVSTORE_RESUME. It includes the user's state, since only rank 0 reads the parts."""
-    user_state, run = read_header(snapshot.part(0)).extra.get(USER_STATE), run_of(snapshot)
+    user_state, run = read_header(periodic.part(0)).extra.get(USER_STATE), run_of(periodic)
     jobs = set()
-    for other, parts in parts_in(snapshot.folder).items():
+    for other, parts in parts_in(periodic.folder).items():
         with suppress(CheckpointError):  # a damaged file is not known to belong to this run
             if run_of(other, min(parts)) == run:
                 jobs.add(other.job)
-    return json.dumps([str(snapshot.folder), *snapshot[1:], user_state, [run, *sorted(jobs - {run})]])
+    return json.dumps([str(periodic.folder), *periodic[1:], user_state, [run, *sorted(jobs - {run})]])
 
 
-def resumed(text: str) -> tuple[Snapshot, UserState]:
-    """Return the snapshot and the user's state there, from `resume_text`. Raises ConfigError if it is malformed.
+def resumed(text: str) -> tuple[PeriodicCheckpoint, UserState]:
+    """Return the checkpoint and the user's state there, from `resume_text`. Raises ConfigError if it is malformed.
 
-    A file of `save` is given as a snapshot of no parts; `layouts.source_of` tells them apart.
+    A file of `save` is given as a checkpoint of no parts; `layouts.source_of` tells them apart.
     """
     folder, number, job, parts, user_state, _ = _decoded(text)
-    return Snapshot(Path(folder), number, job, parts), check_user_state(user_state)
+    return PeriodicCheckpoint(Path(folder), number, job, parts), check_user_state(user_state)
 
 
 def jobs_resumed(text: str) -> list[str]:
@@ -190,8 +193,8 @@ def _decoded(text: str) -> tuple[str, int, str, int, object, list[str]]:
         ) from error
 
 
-def latest_whole(folder: Path) -> Snapshot:
-    """Return the latest snapshot that is complete and undamaged; warn of later ones that are not.
+def latest_whole(folder: Path) -> PeriodicCheckpoint:
+    """Return the latest checkpoint that is complete and undamaged; warn of later ones that are not.
 
     The one before it is taken if that has the files of more workers: they may have died while they wrote theirs.
     Raises CheckpointError if there is none, or the folder cannot be read.
@@ -200,32 +203,32 @@ def latest_whole(folder: Path) -> Snapshot:
         found = parts_in(folder)
     except OSError as error:
         raise CheckpointError(f"{folder} cannot be read: {error}", path=str(folder)) from error
-    usable = (snapshot for snapshot in sorted(found, reverse=True) if _is_whole(snapshot, len(found[snapshot])))
+    usable = (periodic for periodic in sorted(found, reverse=True) if _is_whole(periodic, len(found[periodic])))
     if (latest := next(usable, None)) is None:
         advice = "pass the --checkpoint-dir of an earlier job, or a file written by kv.save"
         raise CheckpointError(f"{folder} contains no {'complete ' * bool(found)}checkpoint: {advice}", path=str(folder))
     ranks = _undamaged_ranks(latest)
     # Ranks are sets, so `>` means a strict superset.
-    before = next(usable, None) if any(snapshot.ranks() > ranks for snapshot in found) else None
+    before = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest
-    lacking = latest.worker_file(min(more - ranks))
-    log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, lacking)
+    missing = latest.worker_file(min(more - ranks))
+    log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, missing)
     return before
 
 
-def _is_whole(snapshot: Snapshot, parts: int) -> bool:
-    if parts < snapshot.parts:
-        fault = f"only {parts} of its {snapshot.parts} parts exist"
+def _is_whole(periodic: PeriodicCheckpoint, parts: int) -> bool:
+    if parts < periodic.parts:
+        fault = f"only {parts} of its {periodic.parts} parts exist"
     else:
-        fault = "; ".join(filter(None, (_damage(snapshot.part(number)) for number in range(parts))))
+        fault = "; ".join(filter(None, (_damage(periodic.part(number)) for number in range(parts))))
     if fault:
-        log.warning("skipping the checkpoint of round %d: %s", snapshot.round, fault)
+        log.warning("skipping the checkpoint of round %d: %s", periodic.round, fault)
     return not fault
 
 
-def _undamaged_ranks(snapshot: Snapshot) -> set[int]:
-    return {rank for rank in snapshot.ranks() if not _damage(snapshot.worker_file(rank))}
+def _undamaged_ranks(periodic: PeriodicCheckpoint) -> set[int]:
+    return {rank for rank in periodic.ranks() if not _damage(periodic.worker_file(rank))}
 
 
 def _damage(path: Path) -> str:
@@ -236,14 +239,14 @@ def _damage(path: Path) -> str:
     return ""
 
 
-def read_snapshot(snapshot: Snapshot) -> Checkpoint:
+def read_parts(periodic: PeriodicCheckpoint) -> Checkpoint:
     """Return what all parts hold, as `save` would have written it.
 
     Raises CheckpointError if a part is missing, damaged, or not what its name says.
     """
     checkpoint, shapes = Checkpoint(), dict[Key, tuple[int, ...]]()
     pieces: defaultdict[Key, list[tuple[int, Arrays]]] = defaultdict(list)
-    for path in map(snapshot.part, range(snapshot.parts)):
+    for path in map(periodic.part, range(periodic.parts)):
         part = read_checkpoint(path)
         try:
             chunks = msgspec.convert(part.extra.get(CHUNKS), list[tuple[Key, tuple[int, ...], int]])
@@ -260,24 +263,24 @@ def read_snapshot(snapshot: Snapshot) -> Checkpoint:
                 checkpoint.tables[key] = part.tables[number]
     for key, found in pieces.items():
         if table := checkpoint.tables.get(key):
-            checkpoint.arrays[key] = _joined_rows(snapshot, key, shapes[key], dict(found), table.parts)
+            checkpoint.arrays[key] = _joined_rows(periodic, key, shapes[key], dict(found), table.parts)
             checkpoint.tables[key] = msgspec.structs.replace(table, parts=1)
         else:
             checkpoint.arrays[key] = joined(shapes[key], found)
-    checkpoint.rounds = dict.fromkeys(checkpoint.arrays, snapshot.round)
+    checkpoint.rounds = dict.fromkeys(checkpoint.arrays, periodic.round)
     return _with_registered(checkpoint)
 
 
 def _joined_rows(
-    snapshot: Snapshot, key: Key, shape: tuple[int, ...], parts: Mapping[int, Arrays], count: int
+    periodic: PeriodicCheckpoint, key: Key, shape: tuple[int, ...], parts: Mapping[int, Arrays], count: int
 ) -> dict[str, Any]:
     """`joined` for a row-sparse key. Nothing is read yet."""
     fits = bool(shape) and width_of(shape) > 0 and parts.keys() == set(range(count))
     for part, arrays in parts.items() if fits else ():
         fits &= all(array.size == len(range(part, shape[0], count)) * width_of(shape) for array in arrays.values())
     if not fits:
-        text = f"{snapshot}: the parts of key {key!r} do not add up to its shape {shape}"
-        raise CheckpointError(text, path=str(snapshot.folder), key=key)
+        text = f"{periodic}: the parts of key {key!r} do not add up to its shape {shape}"
+        raise CheckpointError(text, path=str(periodic.folder), key=key)
     dtypes = {name: array.dtype for arrays in parts.values() for name, array in arrays.items()}
     joint = {
         name: interleaved(shape, dtype, [parts[part].get(name) for part in range(count)])

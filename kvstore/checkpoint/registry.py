@@ -1,6 +1,7 @@
-"""The state that bindings register with a store, such as a model, an optimizer or a scheduler, for `save` and `load`.
+"""The objects that bindings register with a store, such as a model, an optimizer or a scheduler.
 
-The store sees only named bytes. It refers to them weakly, so it does not keep a discarded model alive.
+`save`, periodic checkpoints, `load` and `--resume` all use this one registry. It sees only named bytes, and refers to
+its entries weakly, so it does not keep a discarded model alive.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from dataclasses import dataclass
 from weakref import WeakMethod, WeakValueDictionary
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint
-from kvstore.errors import KVStoreError
+from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -22,46 +23,53 @@ log = logging.getLogger("kvstore")
 class Entry:
     """One registered object.
 
-    label: names it for users. replicated: it is equal on all ranks, so one of them saves it.
-    copy: returns its state. restore: loads such a state, given where it came from; None leaves that to a listener.
+    Attributes:
+        label: names it in messages.
+        replicated: its state is equal on all ranks, so only one of them saves it.
+        serialize: returns its state for `save`.
+        restore: loads a state, given a description of its source. None leaves that to an `after_load` method.
+        serialize_periodic: returns its state for a periodic checkpoint; None leaves it out of those. For a replicated
+            object it may reuse memory, since it is not called again before its last result is written.
     """
 
     label: str
     replicated: bool
-    copy: Callable[[], NDArray]
-    restore: Callable[[NDArray, str], None] | None
+    serialize: Callable[[], NDArray]
+    restore: Callable[[NDArray, str], None] | None = None
+    serialize_periodic: Callable[[], NDArray] | None = None
 
 
 class Registry:
     """The entries of one store, by name."""
 
     def __init__(self) -> None:
+        self.unclaimed: dict[str, NDArray] = {}
+        """States that `load` or `--resume` has read for objects that are not registered yet."""
         self._entries: WeakValueDictionary[str, Entry] = WeakValueDictionary()
         self._listeners: list[WeakMethod[Callable[[Checkpoint], None]]] = []
-        self._unclaimed: dict[str, NDArray] = {}
 
     @property
     def in_use(self) -> bool:
         return bool(self._entries)
 
     def add(self, name: str, entry: Entry) -> NDArray | None:
-        """Register an entry for as long as the caller holds it. Return its state if `load` has read it already."""
+        """Register an entry for as long as the caller holds it. Return its unclaimed state, if any."""
         self._entries[name] = entry
-        return self._unclaimed.pop(name, None)
+        return self.unclaimed.pop(name, None)
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
-        """Call a bound method at the end of each `load`, with the checkpoint. It may use the store."""
         self._listeners.append(WeakMethod(method))
 
-    def copies(self, replicated: bool) -> dict[str, NDArray]:
-        """Return the current states of the replicated entries, or of the others."""
+    def states(self, replicated: bool, periodic: bool = False) -> dict[str, NDArray]:
+        """Serialize the replicated entries, or the others. Raises CheckpointError if one cannot be serialized."""
         states = {}
         for name, entry in list(self._entries.items()):
-            try:
-                if entry.replicated == replicated:
-                    states[name] = entry.copy()
-            except KVStoreError as error:
-                log.warning("the checkpoint will not include the state of %s: %s", entry.label, error)
+            serialize = entry.serialize_periodic if periodic else entry.serialize
+            if serialize is not None and entry.replicated == replicated:
+                try:
+                    states[name] = serialize()
+                except KVStoreError as error:
+                    raise CheckpointError(f"the state of {entry.label} cannot be saved: {error}") from error
         return states
 
     @contextlib.contextmanager
@@ -70,24 +78,30 @@ class Registry:
         with contextlib.ExitStack() as undo:
             for name, entry in list(self._entries.items()):
                 if entry.restore is not None and name in checkpoint.registered:
-                    undo.callback(entry.restore, entry.copy(), "its previous state")
+                    undo.callback(entry.restore, entry.serialize(), "its previous state")
                     entry.restore(checkpoint.registered[name], f"the entry for {entry.label} in {source}")
             yield
             undo.pop_all()
 
     def finish_load(self, checkpoint: Checkpoint, source: str, rank: int) -> None:
-        """Warn of state that only the checkpoint or only the script has, and call the listeners."""
+        """Warn of state that only the checkpoint or only the script has, and call the `after_load` methods."""
         entries, saved = dict(self._entries), checkpoint.registered
-        self._unclaimed = {name: state for name, state in saved.items() if name not in entries}
+        self.unclaimed = {name: state for name, state in saved.items() if name not in entries}
         if USER_STATE not in checkpoint.extra:  # written when `save` held keys only: the script restores the rest
             return
-        if lacking := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:
+        if missing := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:
             log.warning(
-                "%s has no state of %s for rank %d, which keeps its current state", source, ", ".join(lacking), rank
+                "%s has no state of %s for rank %d, which keeps its current state", source, ", ".join(missing), rank
             )
-        if self._unclaimed and entries:
-            text = "%s contains the state of %d more objects than are registered: call register_state to load it"
-            log.warning(text, source, len(self._unclaimed))
+        if entries:
+            self.warn_of_unclaimed(source)
         for listener in self._listeners:
             if (method := listener()) is not None:
                 method(checkpoint)
+
+    def warn_of_unclaimed(self, source: str) -> None:
+        if self.unclaimed:
+            log.warning(
+                "%s contains the state of %d more objects than are registered: call register_state as in the run that "
+                "saved it", source, len(self.unclaimed),
+            )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The one way from a store's keys to the file of `save` and back, for local and distributed stores.
+"""Writes a store's keys to a checkpoint, and validates one against a store. Local and distributed stores share it.
 
 Loading installs the file's optimizer. If it has none, the store's stays, and must match any state in the file.
 `load_state` checks everything that could be wrong with a file, so that nothing has changed when it is refused.
@@ -60,15 +60,15 @@ def load_state(
     create: bool = False,
     tables: Mapping[Key, Optimizer[Any] | None] = MappingProxyType({}),
 ) -> tuple[Checkpoint, Optimizer[Any] | None]:
-    """Read a checkpoint that fits a store; return it, and the optimizer that goes on with it.
+    """Read a checkpoint that fits a store; return it, and the optimizer to continue with.
 
     With `values`, it has a value for each key that is to be restored, and other keys are left alone.
 
     Args:
         keys: those of the store.
-        installed: its optimizer, which goes on where the file holds none.
+        installed: its optimizer, which stays where the file holds none.
         values: False: the optimizer, its arrays and steps are taken alone, whatever else the file holds.
-        create: the store takes up keys that it lacks.
+        create: the store creates the keys that it lacks.
         tables: its row-sparse keys, each with its own optimizer, if any. `own_optimizers` returns those of the file.
 
     Raises:
@@ -145,7 +145,7 @@ def optimizer_part(checkpoint: Checkpoint) -> Checkpoint:
 
 
 def filled_encoder(path: str, encoder: KeyEncoder, saved: Mapping[str, NDArray]) -> KeyEncoder:
-    """Let a new encoder take up what `KeyEncoder.state` gave, and return it. Raises CheckpointError with the path."""
+    """Load a result of `KeyEncoder.state` into an encoder, and return it. Raises CheckpointError with the path."""
     try:
         encoder.load_state(saved)
     except CheckpointError as error:
@@ -233,7 +233,7 @@ def _check_values(path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent])
 def check_states(
     path: str, checkpoint: Checkpoint, keys: Mapping[Key, Extent], optimizer: Optimizer[Any] | None
 ) -> None:
-    """Raise unless the optimizer that goes on is the one whose state was saved, and the state fits its keys."""
+    """Raise unless this optimizer is the one whose state was saved, and the state fits its keys."""
     saved_by = checkpoint.optimizer_name
     states = {key: below(OPTIMIZER, arrays) for key, arrays in checkpoint.arrays.items()}
     if saved_by is None and not any(states.values()):

@@ -13,14 +13,22 @@ OPTIMIZER_GROUP = "kvstore.optimizers"
 
 MODULES = {
     "kvstore.bindings.torch.replacement": "kvstore.bindings.torch.local_steps.replacement",
+    "kvstore.bindings.torch.states": "kvstore.compat.states",
     "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",
     "kvstore.dist.store": "kvstore.distributed.store",
     "kvstore.distributed.lane": "kvstore.distributed.session.lane",
+    "kvstore.distributed.saving.checkpoint": "kvstore.distributed.checkpoint.save",
+    "kvstore.distributed.saving.chunk_states": "kvstore.distributed.checkpoint.server_state",
+    "kvstore.distributed.saving.resume": "kvstore.distributed.checkpoint.resume",
+    "kvstore.distributed.saving.snapshots": "kvstore.distributed.checkpoint.periodic",
     "kvstore.optimizer.local_steps": "kvstore.local_steps.diloco",
-    "kvstore.server.shard.snapshot": "kvstore.server.shard.saving.snapshot",
-    "kvstore.server.shard.state": "kvstore.server.shard.saving.state",
+    "kvstore.optimizer.outer": "kvstore.local_steps.outer",
+    "kvstore.server.shard.saving.snapshot": "kvstore.server.shard.checkpoint.periodic",
+    "kvstore.server.shard.saving.state": "kvstore.server.shard.checkpoint.chunk_state",
+    "kvstore.server.shard.snapshot": "kvstore.server.shard.checkpoint.periodic",
+    "kvstore.server.shard.state": "kvstore.server.shard.checkpoint.chunk_state",
 }
-PACKAGES = ("kvstore.dist",)
+PACKAGES = ("kvstore.dist", "kvstore.distributed.saving", "kvstore.server.shard.saving")
 """Packages that exist only as the parents of some of `MODULES`."""
 MEMBERS = {
     "kvstore.compression.codec": {

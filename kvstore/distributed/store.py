@@ -14,12 +14,12 @@ from os import PathLike
 from typing import Any, cast
 
 from kvstore.checkpoint.format import USER_STATE
-from kvstore.checkpoint.layouts import source_of
-from kvstore.checkpoint.periodic import resumed
-from kvstore.checkpoint.registry import Registry
+from kvstore.checkpoint.registry import Entry
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls, lending
+from kvstore.distributed.checkpoint.interface import DistCheckpoints
+from kvstore.distributed.checkpoint.server_state import set_values
 from kvstore.distributed.exchange import (
     Rounds,
     check_placement,
@@ -30,19 +30,14 @@ from kvstore.distributed.key import Destination, DistKey, avoid_overlap, collect
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
-from kvstore.distributed.saving.checkpoint import DistState, check_servers
-from kvstore.distributed.saving.chunk_states import set_values
-from kvstore.distributed.saving.resume import Resumption
-from kvstore.distributed.saving.snapshots import Snapshots
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.worker import WorkerThread
-from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError, PeerLeftError, PeerLostError
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
 from kvstore.machines.delivery import Deliveries
 from kvstore.machines.handle import Handle
 from kvstore.machines.interrupts import held
-from kvstore.machines.machine import server_address
 from kvstore.machines.member import Member
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
@@ -91,19 +86,12 @@ class DistStore(KVStore):
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
-        self._registry = Registry()
-        self._earlier_rounds = 0
-        self._resumption: Resumption | None = None
-        if config.resume:
-            snapshot, self._user_state = resumed(config.resume)
-            self._earlier_rounds = snapshot.round
-            if not self.replaces:
-                source = source_of(snapshot)
-                self._resumption = Resumption(source, self._calls, self._settings, self.rank, self.num_workers)
-        if self.replaces:
-            self._user_state = self._settings.status(server_address(0)).user_state
         machine = self._thread.machine
-        self._snapshots = Snapshots(self._calls, config, machine, self._earlier_rounds, on=self._sync)
+        self._checkpoints: DistCheckpoints = DistCheckpoints(
+            config, machine, self._calls, self._settings, self._keys, self._opened, self._sync
+        )
+        self._resumption = self._checkpoints.resumption
+        self._kept: list[Entry] = []
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
 
     # --- who am I -------------------------------------------------------------------------------------------------
@@ -131,7 +119,7 @@ class DistStore(KVStore):
 
     @property
     def joined_at(self) -> int:
-        return self.round if self.replaces else self._earlier_rounds
+        return self.round if self.replaces else self._checkpoints.round_offset
 
     @property
     def num_workers(self) -> int:
@@ -275,9 +263,7 @@ class DistStore(KVStore):
             if not (self._sync or self._settings.with_own_optimizer.issuperset(key.key for key in keys)):
                 self._settings.check_optimizer(what)
             self._calls.check_room()
-            if self._resumption is not None:
-                self._resumption.check_complete(keys)
-            self._snapshots.before_push(keys, self._keys, dict(self._user_state))
+            self._checkpoints.before_push(keys)
             try:
                 prepared = prepare_round(
                     gradients, self._settings.compression, self._on_device, self._config.limits.frame
@@ -385,37 +371,31 @@ class DistStore(KVStore):
 
     def save(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._state_at_rest().save(path, dict(self._user_state))
-            self._wait_for_all_ranks()
+            self._checkpoints.save(path)
 
     def load(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            checkpoint = self._state_at_rest().load(path)
+            checkpoint = self._checkpoints.load(path, values=True)
             self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
-        self._registry.finish_load(checkpoint, os.fspath(path), self.rank)
+        self._checkpoints.registry.finish_load(checkpoint, os.fspath(path), self.rank)
 
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:
         with self._opened():
-            self._state_at_rest().save_optimizer(path, dump_optimizer)
-            self._wait_for_all_ranks()
+            self._checkpoints.save_optimizer(path, dump_optimizer)
 
     def load_optimizer_states(self, path: str | PathLike[str]) -> None:
         with self._opened():
-            self._state_at_rest().load(path, values=False)
+            self._checkpoints.load(path, values=False)
 
     def keep(self, name: str, copy: Callable[[], Array], replicated: bool) -> Array:
-        """Let snapshots keep the bytes that a binding's `copy` returns. Return those that a resumed job has, or None.
-
-        Bytes that are `replicated` are the model of all ranks. One rank writes them, and rank 0 alone gets them back.
-        Such a `copy` is not called again before what it returned is written.
-        """
-        self._snapshots.keep(name, copy, replicated)
-        return None if self._resumption is None else self._resumption.kept_state(name, replicated)
+        """An alias of `checkpoints.register`, for an entry that stays as long as the store."""
+        self._kept.append(Entry(name, replicated, copy, serialize_periodic=copy))
+        return self._checkpoints.register(name, self._kept[-1])
 
     @property
     def snapshot_due(self) -> bool:
-        """Whether a snapshot is taken at the first push of the next step; bindings ask for this."""
-        return self._snapshots.due
+        """An alias of `checkpoints.periodic_due`."""
+        return self._checkpoints.periodic_due
 
     def _leave(self, failed: bool) -> None:
         try:
@@ -430,7 +410,7 @@ class DistStore(KVStore):
     # --- shared ---------------------------------------------------------------------------------------------------
 
     def _resumed_values(self, keys: Iterable[DistKey]) -> dict[DistKey, Any]:
-        """Return the values that new keys get from the snapshot of a resumed job, in place of the script's."""
+        """Return the values that new keys get from the checkpoint of a resumed job, in place of the script's."""
         new = [key for key in keys if key.key not in self._keys]
         return {} if self._resumption is None else self._resumption.values(new)
 
@@ -467,29 +447,11 @@ class DistStore(KVStore):
             staleness=-1 if config.staleness is None else config.staleness,
             on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=key in self._extrapolated,
         )  # fmt: skip
-        new.encoder.earlier = self._earlier_rounds
+        new.encoder.earlier = self._checkpoints.round_offset
         new.follow(self._settings.compression)
         if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
             new.succeed(old)
         return new
 
-    def _wait_for_all_ranks(self) -> None:
-        """Wait until no rank changes anything; with a worker gone, what is left can still be saved."""
-        if self.replaces:
-            raise NotSupportedError(
-                f"rank {self.rank} is a replacement worker, and cannot take part in save or load: launch the job with "
-                "--checkpoint-dir instead", rank=self.rank,
-            )  # fmt: skip
-        check_servers(self._member.gone.values())
-        self._calls.flush()
-        with contextlib.suppress(PeerLostError, PeerLeftError):
-            self._settings.barrier()
-
-    def _state_at_rest(self) -> DistState:
-        self._wait_for_all_ranks()
-        return self._state()
-
-    def _state(self) -> DistState:
-        out = {rank for role, rank in dict(self._member.gone) if role is Role.WORKER} | self._member.ever_lost
-        live = [rank for rank in range(self.num_workers) if rank not in out]
-        return DistState(self._calls, self._keys, self.rank, live, self._settings, self.num_workers, self._registry)
+    def _state(self) -> Any:  # TEMPORARY
+        return type("", (), {"save_apart": staticmethod(self._checkpoints.save_servers)})

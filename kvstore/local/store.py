@@ -18,7 +18,6 @@ from typing import Any, TypeVar, cast
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, new_save
 from kvstore.checkpoint.layouts import find_checkpoint
-from kvstore.checkpoint.registry import Registry
 from kvstore.checkpoint.state import Extent, load_state, optimizer_part, own_optimizers, save_state, saved_table
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.policy import CompressionPolicy
@@ -69,7 +68,6 @@ class LocalStore(KVStore):
     def __init__(self, kind: str = LOCAL, average: bool = False) -> None:
         """`kind` is 'local' or 'device'. `average` changes nothing, since there is one worker."""
         self._kind = kind
-        self._registry = Registry()
         self._average = average
         self._keys: KeyTable[LocalKey] = KeyTable(self.rank)
         self._policy: CompressionPolicy | None = None
@@ -234,24 +232,24 @@ class LocalStore(KVStore):
 
     @_in_turn
     def save(self, path: str | PathLike[str]) -> None:
-        checkpoint = self._checkpoint()
-        checkpoint.extra[USER_STATE] = dict(self._user_state)
-        checkpoint.registered = self._registry.copies(replicated=True) | self._registry.copies(replicated=False)
+        checkpoint, registry = self._checkpoint(), self.checkpoints.registry
+        checkpoint.extra[USER_STATE] = dict(self.checkpoints.user_state)
+        checkpoint.registered = registry.states(replicated=True) | registry.states(replicated=False)
         save_state(path, checkpoint, self._optimizer.spec if self._optimizer else None)
 
     @_in_turn
     def load(self, path: str | PathLike[str]) -> None:
-        source = find_checkpoint(os.fspath(path))
+        source, registry = find_checkpoint(os.fspath(path)), self.checkpoints.registry
         checkpoint, optimizer = load_state(source, self._extents(), self._optimizer, create=True, tables=self._tables())
         keys = {key: self._restored(str(source), key, checkpoint) for key in checkpoint.arrays}
-        with contextlib.suppress(CheckpointError):  # `finish_load` tells what is lacking then
-            checkpoint.registered |= source.read_worker(0).registered if self._registry.in_use else {}
-        with self._registry.restoring(checkpoint, str(source)):
+        with contextlib.suppress(CheckpointError):  # `finish_load` then warns of missing state
+            checkpoint.registered |= source.read_worker(0).registered if registry.in_use else {}
+        with registry.restoring(checkpoint, str(source)):
             self.user_state = checkpoint.extra.get(USER_STATE, self.user_state)
         self._keys.update(keys)
         self._optimizer = optimizer
         self._own_optimizers |= own_optimizers(str(source), checkpoint)
-        self._registry.finish_load(checkpoint, str(source), self.rank)
+        registry.finish_load(checkpoint, str(source), self.rank)
 
     @_in_turn
     def save_optimizer_states(self, path: str | PathLike[str], dump_optimizer: bool = False) -> None:

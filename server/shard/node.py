@@ -17,7 +17,7 @@ from typing import TypeAlias
 import numpy as np
 
 from kvstore.checkpoint.format import in_a_hurry
-from kvstore.checkpoint.periodic import Snapshot, jobs_resumed, resumed, short_name
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, jobs_resumed, resumed, short_name
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.compression.policy import policy_from_json, warm_up
 from kvstore.config import Config
@@ -36,7 +36,7 @@ from kvstore.network.shared import SharedTransport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
-from kvstore.server.shard.saving.snapshot import SnapshotWriter, at_once
+from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
 from kvstore.server.shard.shard import Shard
 from kvstore.terms import Failure, Frame, Role
 
@@ -68,13 +68,13 @@ class ServerMachine(MemberMachine):
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """Messages of workers that heard of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
-        self._snapshots = SnapshotWriter(write, jobs_resumed(config.resume))
+        self._checkpoints = PartWriter(write, jobs_resumed(config.resume))
         self._under_way: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
         self._workers: dict[int, str] = {}
         """The addresses of the workers by rank, from their declarations."""
         if config.resume:
-            _, self._snapshots.user_state = resumed(config.resume)
+            _, self._checkpoints.user_state = resumed(config.resume)
         member.report = self._report
 
     @property
@@ -103,7 +103,7 @@ class ServerMachine(MemberMachine):
                 policy = policy_from_json(message.params)  # a wrong one is refused here
                 work = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
-                work = self._take_snapshot(message)
+                work = self._take_checkpoint(message)
             case _:
                 return self.shard.receive(sender, message, frames, now)
         self._under_way.append((sender, message, work))
@@ -117,13 +117,15 @@ class ServerMachine(MemberMachine):
         answers = self._answer_done(now)
         return [*self.member.tick(now), *self._follow(now), *answers, *self.shard.tick(now)]
 
-    def _take_snapshot(self, message: TakeSnapshot) -> Future[None]:
+    def _take_checkpoint(self, message: TakeSnapshot) -> Future[None]:
         config = self._config
         if not config.snapshot_dir:
             raise ConfigError(f"{self.member.name} has no checkpoint directory: set KVSTORE_CHECKPOINT_DIR for it too")
         job = short_name(self.member.job)
-        snapshot = Snapshot(Path(config.snapshot_dir), message.round, job, config.num_servers + message.with_model)
-        return self._snapshots.take(message, self.shard, snapshot, self.member.rank or 0)
+        checkpoint = PeriodicCheckpoint(
+            Path(config.snapshot_dir), message.round, job, config.num_servers + message.with_model
+        )
+        return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0)
 
     def _answer_done(self, now: float) -> list[Action]:
         actions: list[Action] = []
@@ -193,7 +195,7 @@ class ServerMachine(MemberMachine):
             num_workers=self._config.num_workers, num_servers=self._config.num_servers,
             keys=list(self.shard.stored) if message.keys else [], per_key=per_key, totals=totals,
             optimizer=self.shard.optimizer, compression=self.shard.compression,
-            staleness=self.shard.staleness.histogram(), user_state=self._snapshots.user_state,
+            staleness=self.shard.staleness.histogram(), user_state=self._checkpoints.user_state,
         )  # fmt: skip
 
 
@@ -241,7 +243,7 @@ def run_server(
                 return 1
             return STOPPED + caught[0] if caught else 0
     finally:
-        in_a_hurry.set()  # a snapshot that is being written is finished without pauses
+        in_a_hurry.set()  # a checkpoint that is being written is finished without pauses
         transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
         for threads in (compiler, writer):
             threads.shutdown(wait=False, cancel_futures=True)

@@ -43,11 +43,11 @@ from kvstore.network.messages import (
 from kvstore.network.messages.broadcast import Supply
 from kvstore.network.messages.rows import ROWS, ReadRows, WriteRows
 from kvstore.server.shard.aggregate import NewArray
+from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.publish import follow, value_for
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.rows.requests import describe_state, pulled, read_rows, reset_state, with_ids, write_rows
-from kvstore.server.shard.saving.state import read_state, write_state
 from kvstore.server.shard.stored import (
     JOINT,
     StoredChunk,

@@ -118,7 +118,7 @@ class Job:
 
 def wait_for_snapshot(store: Any) -> None:
     """Wait until what this rank writes, or has asked the servers to write, is there."""
-    for writing in filter(None, [store._snapshots._writing, *store._snapshots._writers]):
+    for writing in filter(None, [store._checkpoints._writer._writing, *store._checkpoints._writer._writers]):
         writing.join(30)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.broadcast import broadcast_bytes
-from kvstore.bindings.torch.checkpoint.serialize import StateDictWrapper, deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
 from kvstore.bindings.torch.parameters import (
     Parameters,
     Source,
@@ -20,70 +20,84 @@ from kvstore.bindings.torch.parameters import (
 )
 from kvstore.bindings.torch.store import BindingKeys
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.checkpoint.registry import Entry, Registry
-from kvstore.distributed.store import DistStore
+from kvstore.checkpoint.registry import Entry
 from kvstore.errors import KVStoreError
-from kvstore.local.store import LocalStore
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
 
 
 class RegisteredState:
-    """Puts one binding's `holders` into checkpoints: objects with `state_dict`, identified by the order of `add`."""
+    """Registers one binding's stateful `objects` with its store. They are identified by the order of `add`."""
 
     def __init__(self, keys: BindingKeys, parameters: Parameters, replicated: bool) -> None:
         """With `replicated`, all ranks of a resumed job get the state of one of them; otherwise each gets its own."""
-        self.holders: list[Any] = []
+        self.objects: list[Any] = []
         self._store = keys.store
         self._prefix = keys.prefix
         self._parameters = parameters
         self._replicated = replicated
-        self._registry = keys.store._registry if isinstance(keys.store, DistStore | LocalStore) else Registry()
+        self._checkpoints = keys.store.checkpoints
         self._entries: list[Entry] = []
         self._warned = False
         self._copies: dict[int, NDArray] = {}
-        """Serialised states by holder. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
+        """Serialized states by index. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
         if replicated:  # no server holds the weights then
             self.add(NamedTensors(lambda: parameters.tensors, parameters.frozen))
 
-    def add(self, *holders: Any) -> None:
-        """Keep their state, and in a resumed job load it. Of the module that is trained only the buffers are kept.
+    @property
+    def holders(self) -> list[Any]:  # TEMPORARY
+        return self.objects
+
+    def add(self, *objects: Any) -> None:
+        """Register them, and load their state if a checkpoint was read. Of the trained module, only buffers count.
 
         Raises:
-            ParameterError: one has no `state_dict`. CheckpointError: the snapshot has the state of something else.
+            ParameterError: one has no `state_dict`. CheckpointError: the checkpoint has another object's state.
         """
-        for holder in holders:
-            if not hasattr(holder, "state_dict"):
-                raise refused("register_state", type(holder).__name__, "objects with state_dict and load_state_dict")
-            label = "the model" if isinstance(holder, NamedTensors) else type(holder).__name__
-            if isinstance(holder, torch.optim.Optimizer):
+        for stateful in objects:
+            if not hasattr(stateful, "state_dict"):
+                raise refused("register_state", type(stateful).__name__, "objects with state_dict and load_state_dict")
+            label = "the model" if isinstance(stateful, NamedTensors) else type(stateful).__name__
+            if isinstance(stateful, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
-                holder = getattr(holder, "wrapped", holder)
-            elif isinstance(holder, torch.nn.Module) and self._parameters.names.keys() & map(id, holder.parameters()):
-                if not _buffers(holder):
+                stateful = getattr(stateful, "wrapped", stateful)
+            elif isinstance(stateful, torch.nn.Module) and self._parameters.names.keys() & map(
+                id, stateful.parameters()
+            ):
+                if not _buffers(stateful):
                     continue
-                holder, label = NamedTensors(partial(_buffers, holder)), "the model's buffers"
-            name = f"{self._prefix}kept state {len(self.holders)}"
-            self.holders.append(holder)
-            if isinstance(self._store, DistStore):
-                self._keep_in_snapshots(self._store, name, label)
-            self._entries.append(
-                Entry(label, self._replicated, partial(serialize, holder), partial(deserialize_into, holder))
-            )
-            if (data := self._registry.add(name, self._entries[-1])) is not None:
-                deserialize_into(holder, data, f"the loaded checkpoint's entry for {label}")
+                stateful, label = NamedTensors(partial(_buffers, stateful)), "the model's buffers"
+            self._register(stateful, label)
+
+    def _register(self, stateful: Any, label: str) -> None:
+        store, index = self._store, len(self.objects)
+        name = f"{self._prefix}kept state {index}"
+        self.objects.append(stateful)
+        restore, periodic = partial(deserialize_into, stateful), partial(self._serialize_periodic, index)
+        entry = Entry(label, self._replicated, partial(serialize, stateful), restore)
+        entry.serialize_periodic = periodic if self._checkpoints.periodic else None
+        self._entries.append(entry)
+        data = self._checkpoints.register(name, entry)
+        if self._replicated and (store.joined_at or self._checkpoints.resuming):
+            data = broadcast_bytes(store, data)
+        if data is not None:
+            source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
+            restore(data, f"the entry for {label} in {source}")
+        elif store.replaces:
+            self._restore_replacement(stateful, name, label)
+        elif store.joined_at:
+            text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"
+            log.warning(text, store.rank, store.joined_at, label)
 
     def add_to_save(self, name: str, state_dict: Callable[[], Any]) -> Any:
         """Include more of this worker's state in `save` only. Return it if the job resumed from such a file, or None.
 
         After `load`, the binding gets it from `saved_state`.
         """
-        name, holder, store = self._prefix + name, StateDictWrapper(state_dict), self._store
-        self._entries.append(Entry(name, False, partial(serialize, holder), None))
-        self._registry.add(name, self._entries[-1])
-        resumption = store._resumption if isinstance(store, DistStore) else None
-        return deserialize(None if resumption is None else resumption.optional_state(name), name)
+        self._entries.append(Entry(name, False, lambda: serialize(state_dict())))
+        data = self._checkpoints.register(self._prefix + name, self._entries[-1])
+        return deserialize(data, name) if self._checkpoints.resuming else None
 
     def saved_state(self, name: str, checkpoint: Checkpoint) -> Any:
         """Return what `add_to_save` put into a checkpoint, or None."""
@@ -91,62 +105,47 @@ class RegisteredState:
 
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         """Have a method of the binding called at the end of each `load` of the store."""
-        self._registry.after_load(method)
+        self._checkpoints.after_load(method)
 
-    def _keep_in_snapshots(self, store: DistStore, name: str, label: str) -> None:
-        """Add the last holder to periodic checkpoints, and load its state in a resumed job or on a replacement."""
-        holder = self.holders[-1]
-        data = store.keep(name, partial(self._copy, len(self.holders) - 1), self._replicated)
-        if self._replicated and (store.joined_at or store._resumption is not None):
-            data = broadcast_bytes(store, data)
-        if data is not None:
-            deserialize_into(holder, data, f"the entry for {label} in the checkpoint of round {store.joined_at}")
-        elif store.replaces:
-            self._restore_replacement(holder, name, label)
-        elif store.joined_at:
-            text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"
-            log.warning(text, store.rank, store.joined_at, label)
-
-    def _restore_replacement(self, holder: Any, name: str, label: str) -> None:
+    def _restore_replacement(self, stateful: Any, name: str, label: str) -> None:
         """Load the lost worker's last state. Another worker's serves too, unless it may describe that worker's data."""
         intro, (own, other) = f"rank {self._store.rank} replaces a lost worker", self._latest_states
-        for source, checkpoint in filter(None, (own, other if is_shareable(holder) else None)):
+        for source, checkpoint in filter(None, (own, other if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
-                deserialize_into(holder, checkpoint.registered[name], f"the entry for {label} in {source}")
+                deserialize_into(stateful, checkpoint.registered[name], f"the entry for {label} in {source}")
                 log.warning("%s, and loads the state of %s from %s", intro, label, source)
                 return
-        if not is_schedule(holder):  # that can be recomputed, see `ScheduleCatchUp`
+        if not is_schedule(stateful):  # that can be recomputed, see `ScheduleCatchUp`
             log.warning("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
 
     @cached_property
     def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:
         """The latest checkpoint files of this rank and of any other. They are read once, so that all state matches."""
-        assert isinstance(self._store, DistStore)
         others = [rank for rank in range(self._store.num_workers) if rank != self._store.rank]
-        return [self._store._snapshots.latest_state(ranks) for ranks in ([self._store.rank], others)]
+        return [self._checkpoints.latest_worker_state(ranks) for ranks in ([self._store.rank], others)]
 
     def release_checkpoints(self) -> None:
         """Free what a replacement has read; call it once training has begun."""
         vars(self).pop("_latest_states", None)
 
     def round_ended(self) -> None:
-        """Copy now what a snapshot of this round needs, because it changes before the next push."""
+        """Serialize now for a periodic checkpoint of this round, because the state changes before the next push."""
         self._copies = {}
-        if isinstance(self._store, DistStore) and self._store.snapshot_due:
+        if self._checkpoints.periodic_due:
             with contextlib.suppress(KVStoreError):  # it fails again at that push, and is logged there
-                self._copies = dict(enumerate(map(serialize, self.holders)))
+                self._copies = dict(enumerate(map(serialize, self.objects)))
 
-    def _copy(self, number: int) -> NDArray:
+    def _serialize_periodic(self, index: int) -> NDArray:
         self._warn_of_forgotten_scheduler()
         if not self._replicated:
-            return self._copies.pop(number) if number in self._copies else serialize(self.holders[number])
-        self._copies[number] = serialize(self.holders[number], self._copies.get(number))
-        return self._copies[number]
+            return self._copies.pop(index) if index in self._copies else serialize(self.objects[index])
+        self._copies[index] = serialize(self.objects[index], self._copies.get(index))
+        return self._copies[index]
 
     def _warn_of_forgotten_scheduler(self) -> None:
-        groups = [group for holder in self.holders for group in getattr(holder, "param_groups", ())]
+        groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]
         scheduled = any("initial_lr" in group for group in groups)  # a scheduler adds this entry
-        if scheduled and not self._warned and not any(hasattr(holder, "get_last_lr") for holder in self.holders):
+        if scheduled and not self._warned and not any(hasattr(stateful, "get_last_lr") for stateful in self.objects):
             self._warned = True
             log.warning("a resumed job would restart the learning-rate schedule: call register_state(scheduler)")
 
@@ -174,19 +173,19 @@ class NamedTensors:
             tensor.copy_(saved[name])
 
 
-def is_shareable(holder: Any) -> bool:
+def is_shareable(stateful: Any) -> bool:
     """Whether another process's state serves this one too, because it does not describe that process's data."""
     return isinstance(
-        holder, NamedTensors | torch.nn.Module | torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler
+        stateful, NamedTensors | torch.nn.Module | torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler
     )
 
 
-def is_schedule(holder: Any) -> bool:
+def is_schedule(stateful: Any) -> bool:
     """Whether this is a scheduler whose state depends on nothing but the number of its steps."""
     return (
-        isinstance(holder, torch.optim.lr_scheduler.LRScheduler)
-        and not isinstance(holder, torch.optim.lr_scheduler.ReduceLROnPlateau)
-        and hasattr(holder, "last_epoch")
+        isinstance(stateful, torch.optim.lr_scheduler.LRScheduler)
+        and not isinstance(stateful, torch.optim.lr_scheduler.ReduceLROnPlateau)
+        and hasattr(stateful, "last_epoch")
     )
 
 

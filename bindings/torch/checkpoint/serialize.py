@@ -1,10 +1,17 @@
-"""Serializes `state_dict`s as safetensors: tensors, and everything else as JSON. Nothing is pickled."""
+"""Serializes torch state as safetensors: tensors, and everything else as JSON. Nothing is pickled.
+
+State may nest dicts, lists, tuples, sets and Counters of tensors, NumPy arrays, dtypes, devices, bytes, strings,
+numbers and None. Subclasses, such as OrderedDict or torch.Size, come back as their base class.
+
+In the JSON, a dict whose only key is a tag stands for another type. State gets the lowest version that has its tags.
+"""
 
 from __future__ import annotations
 
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -20,14 +27,15 @@ from kvstore.bindings.torch.parameters import (
     is_sharded,
 )
 from kvstore.checkpoint.format import replaced, safetensors_frames
-from kvstore.errors import CheckpointError
+from kvstore.errors import ArrayError, CheckpointError
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
-FORMAT = "gradkv torch optimizer 2"
+FORMAT, FORMAT_3 = "gradkv torch optimizer 2", "gradkv torch optimizer 3"
+_TAGS = {FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
+_TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
 _STORED_NAMES = {"NamedTensors": "Tensors", "StateDictWrapper": "Plain"}
 """Serialized state records its class's name. These classes keep the names that existing files have."""
-_PLAIN = (bool, int, float, str, type(None))
 
 
 class StateDictWrapper:
@@ -40,54 +48,19 @@ class StateDictWrapper:
         self.state_dict = lambda: state
 
 
-def deserialize(data: NDArray | None, source: str) -> Any:
-    if data is None:
-        return None
-    deserialize_into(holder := StateDictWrapper(), data, source)
-    return holder.state_dict()
-
-
-def deserialize_into(holder: Any, data: NDArray, source: str) -> None:
-    _unpack(holder, data.tobytes(), source)
-
-
-def save_states(optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
-    """Write `optimizer.state_dict()`; the file is replaced whole, or not at all. Several ranks may write the same one.
-
-    Raises:
-        CheckpointError: the state holds something that is neither tensor, number, text nor a list of them, or the file
-            cannot be written.
-    """
-    data = serialize(optimizer)
-    with replaced(Path(path)) as file:
-        file.write(data.data)
-
-
-def load_states(optimizer: torch.optim.Optimizer, path: str | PathLike[str]) -> None:
-    """Load what `save_states` wrote.
-
-    Raises:
-        CheckpointError: the file is missing, damaged, or of another optimizer or model; nothing changed.
-    """
-    try:
-        data = Path(path).read_bytes()
-    except OSError as error:
-        raise CheckpointError(f"{path} cannot be read: {error}", path=str(path)) from error
-    _unpack(optimizer, data, str(path))
-
-
-def serialize(holder: Any, memory: NDArray | None = None) -> NDArray:
-    """Return the bytes of a file with `holder.state_dict()`.
+def serialize(value: Any, memory: NDArray | None = None) -> NDArray:
+    """Return the bytes of a file with `value.state_dict()`, or with `value` itself if it has no such method.
 
     Training waits for this, so tensors are copied only once. `memory`, an earlier result, is reused if large enough.
+    Raises CheckpointError if the state contains an unsupported type.
     """
-    tensors: dict[str, NDArray] = {}
-    state = holder.state_dict()
-    if not isinstance(holder, torch.optim.Optimizer):
-        settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(holder)]
+    stateful = value if hasattr(value, "state_dict") else StateDictWrapper(lambda: value)
+    state, encoder = stateful.state_dict(), _Encoder()
+    if not isinstance(stateful, torch.optim.Optimizer):
+        settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
-    plain = {"name": _stored_name(holder), "shapes": _shapes(holder), **_split(state, "", tensors)}
-    frames = safetensors_frames(tensors, {"format": FORMAT, "plain": json.dumps(plain)})
+    plain = {"name": _stored_name(stateful), "shapes": _shapes(stateful), **encoder.encode(state, "")}
+    frames = safetensors_frames(encoder.tensors, {"format": encoder.format, "plain": json.dumps(plain)})
     pieces = [np.frombuffer(frame, np.uint8) for frame in frames.values()]
     size = sum(map(len, pieces))
     buffer = None if memory is None else memory.base
@@ -96,68 +69,171 @@ def serialize(holder: Any, memory: NDArray | None = None) -> NDArray:
     return np.concatenate(pieces, out=buffer[:size])
 
 
-def _unpack(holder: Any, data: bytes, source: str) -> None:
+def deserialize(data: NDArray | bytes | None, source: str = "the serialized state") -> Any:
+    """Return the bare state that `serialize` was given, with tensors on the CPU; None for None."""
+    if data is None:
+        return None
+    deserialize_into(wrapper := StateDictWrapper(), data, source)
+    return wrapper.state_dict()
+
+
+def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
+    """Load the serialized state of an object of the same class. Raises CheckpointError, which names `source`."""
+    data = data if isinstance(data, bytes) else data.tobytes()
     try:
         # A safetensors file begins with the length of its JSON header, in 8 bytes.
         metadata = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])["__metadata__"]
-        if metadata["format"] != FORMAT:
+        if metadata["format"] not in _TAGS:
             raise CheckpointError(f"{source} does not contain the state of a torch optimizer", path=source)
         plain, tensors = json.loads(metadata["plain"]), load(data)
     except (SafetensorError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error
-    name, kind = type(holder).__name__, "optimizer" if isinstance(holder, torch.optim.Optimizer) else "object"
-    if plain.pop("name", None) != _stored_name(holder):
+    name, kind = type(stateful).__name__, "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
+    if plain.pop("name", None) != _stored_name(stateful):
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
     try:
-        for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(holder), strict=True)):
+        for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
             if before != now:  # torch would load it, and fail only at the next step
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
-        state = _join(plain, tensors, _sharded_by_shape(holder))
-        holder.load_state_dict(state if kind == "optimizer" else state["state"])
-        for group, settings in zip(_scheduled_groups(holder), state.get("settings", ()), strict=True):
+        state = _Decoder(tensors, _TAGS[metadata["format"]], _sharded_by_shape(stateful)).decode(plain)
+        stateful.load_state_dict(state if kind == "optimizer" else state["state"])
+        for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):
             group.update(settings)
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise CheckpointError(f"{source} does not match this {kind}'s parameters: {error}", path=source) from error
 
 
-def _stored_name(holder: Any) -> str:
-    return _STORED_NAMES.get(type(holder).__name__, type(holder).__name__)
+def save_states(value: Any, path: str | PathLike[str]) -> None:
+    """Atomically write `serialize(value)`. Several ranks may write the same file. Raises CheckpointError."""
+    data = serialize(value)
+    with replaced(Path(path)) as file:
+        file.write(data.data)
 
 
-def _split(value: Any, place: str, tensors: dict[str, NDArray]) -> Any:
-    """Return `value` in a form that JSON can hold; tensors go to `tensors`, and their places are noted."""
-    if isinstance(value, torch.Tensor):
-        stored = as_stored(value if is_sharded(value) or not has_elements(value) else value.resolve_conj().contiguous())
-        tensors[place] = host_view(stored, place)
-        if stored.dtype == value.dtype and not is_sharded(value):
-            return {"tensor": place}
-        return {"stored tensor": [place, str(value.dtype).removeprefix("torch."), is_sharded(value) and value.shape]}
-    if isinstance(value, Counter):  # the milestones of MultiStepLR
-        return {"counted": _split(list(value.elements()), place, tensors)}
-    if isinstance(value, dict):
-        return {str(name): _split(item, f"{place}/{name}", tensors) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        parts = [_split(item, f"{place}/{index}", tensors) for index, item in enumerate(value)]
-        return {"tuple": parts} if isinstance(value, tuple) else parts
-    if isinstance(plain := value.item() if isinstance(value, np.generic) else value, _PLAIN):
-        return plain
-    raise CheckpointError(f"the state contains a {type(value).__name__} at {place}, which cannot be saved")
+def load_states(stateful: Any, path: str | PathLike[str]) -> None:
+    """Load a file of `save_states`. Raises CheckpointError if it is missing, damaged, or another object's."""
+    try:
+        data = Path(path).read_bytes()
+    except OSError as error:
+        raise CheckpointError(f"{path} cannot be read: {error}", path=str(path)) from error
+    deserialize_into(stateful, data, str(path))
 
 
-def _join(value: Any, tensors: dict[str, torch.Tensor], sharded: Mapping[Any, Any]) -> Any:
-    """Undo `_split`; keys that were numbers become numbers again."""
-    if isinstance(value, dict):
-        if set(value) == {"tensor"}:
-            return tensors[value["tensor"]]
-        if set(value) == {"stored tensor"}:
-            place, dtype, shape = value["stored tensor"]
-            return _original(tensors[place], getattr(torch, dtype), shape, sharded)
-        if set(value) == {"counted"}:
-            return Counter(value["counted"])
-        if set(value) == {"tuple"}:
-            return tuple(_join(item, tensors, sharded) for item in value["tuple"])
-        return {int(name) if name.isdecimal() else name: _join(item, tensors, sharded) for name, item in value.items()}
-    return [_join(item, tensors, sharded) for item in value] if isinstance(value, list) else value
+@dataclass
+class _Encoder:
+    """Turns state into JSON data, and collects its `tensors`. `place` is the path of a value within the state."""
+
+    tensors: dict[str, NDArray] = field(default_factory=dict)
+    format: str = FORMAT
+
+    def encode(self, value: Any, place: str) -> Any:
+        match value.item() if isinstance(value, np.generic) else value:
+            case bool() | int() | float() | str() | None as plain:
+                return plain
+            case torch.Tensor():
+                return self._tensor(value, place)
+            case list():
+                return [self.encode(item, f"{place}/{index}") for index, item in enumerate(value)]
+            case tuple():
+                return {"tuple": self.encode(list(value), place)}
+            case Counter() if all(type(key) is type(count) is int and count == 1 for key, count in value.items()):
+                return {"counted": list(value.elements())}  # the milestones of MultiStepLR
+            case Counter():
+                return self._tagged("counter", self.encode(dict(value), place))
+            case dict() if _fits_json(value, place):
+                return {str(key): self.encode(item, f"{place}/{key}") for key, item in value.items()}
+            case dict():
+                pairs = [[self.encode(key, place), self.encode(item, f"{place}/{key}")] for key, item in value.items()]
+                return self._tagged("items", pairs)
+            case set():
+                return self._tagged("set", self.encode(list(value), place))
+            case bytes():
+                return self._tagged("bytes", self._add(np.frombuffer(value, np.uint8), place))
+            case np.ndarray():
+                return self._tagged("array", self._add(value, place))
+            case torch.dtype():
+                return self._tagged("dtype", str(value).removeprefix("torch."))
+            case torch.device():
+                return self._tagged("device", str(value))
+        raise _unsupported(value, place)
+
+    def _tagged(self, tag: str, content: Any) -> dict[str, Any]:
+        self.format = FORMAT_3
+        return {tag: content}
+
+    def _tensor(self, tensor: torch.Tensor, place: str) -> dict[str, Any]:
+        sharded = is_sharded(tensor)
+        if hasattr(local := tensor._local_tensor if sharded else tensor, "__tensor_flatten__"):  # a wrapper subclass
+            raise _unsupported(local, place)
+        stored = as_stored(tensor if sharded or not has_elements(tensor) else tensor.resolve_conj().contiguous())
+        name = self._add(stored, place)
+        if stored.dtype == tensor.dtype and not sharded:
+            return {"tensor": name}
+        return {"stored tensor": [name, str(tensor.dtype).removeprefix("torch."), sharded and tensor.shape]}
+
+    def _add(self, array: Any, place: str) -> str:
+        name = f"{place}#{len(self.tensors)}" if place in self.tensors else place  # keys 3 and "3" have one place
+        try:
+            self.tensors[name] = host_view(array, place)
+        except ArrayError as error:
+            raise CheckpointError(f"the state contains an array that cannot be saved: {error}") from error
+        return name
+
+
+def _unsupported(value: Any, place: str) -> CheckpointError:
+    return CheckpointError(
+        f"the state contains a {type(value).__name__} at {place}, which cannot be saved: let state_dict return plain "
+        "tensors, numbers and strings"
+    )
+
+
+def _fits_json(state: dict[Any, Any], place: str) -> bool:
+    """Whether a JSON object reads back as this dict: decimal keys become ints, and some names have a meaning."""
+    if (len(state) == 1 and state.keys() <= _TAGS[FORMAT_3]) or (not place and state.keys() & {"name", "shapes"}):
+        return False
+    return all(not key.isdecimal() if isinstance(key, str) else type(key) is int and key >= 0 for key in state)
+
+
+@dataclass
+class _Decoder:
+    """Reverses `_Encoder`. `tags` are those of the file's version."""
+
+    tensors: Mapping[str, torch.Tensor]
+    tags: frozenset[str]
+    sharded: Mapping[Any, Any]
+
+    def decode(self, value: Any) -> Any:
+        if isinstance(value, list):
+            return list(map(self.decode, value))
+        if not isinstance(value, dict):
+            return value
+        if len(value) == 1 and value.keys() <= self.tags:
+            return self._untagged(*value.popitem())
+        return {int(key) if key.isdecimal() else key: self.decode(item) for key, item in value.items()}
+
+    def _untagged(self, tag: str, content: Any) -> Any:
+        match tag:
+            case "tensor":
+                return self.tensors[content]
+            case "stored tensor":
+                name, dtype, shape = content
+                return _original(self.tensors[name], _dtype(dtype), shape, self.sharded)
+            case "bytes":
+                return self.tensors[content].numpy().tobytes()
+            case "array":
+                return host_view(self.tensors[content], content).copy()
+            case "dtype":
+                return _dtype(content)
+            case "device":
+                return torch.device(content)
+        containers = {"counted": Counter, "counter": Counter, "tuple": tuple, "items": dict, "set": set}
+        return containers[tag](self.decode(content))
+
+
+def _dtype(name: str) -> torch.dtype:
+    if not isinstance(dtype := vars(torch).get(name), torch.dtype):
+        raise ValueError(f"PyTorch {torch.__version__} has no dtype {name!r}")
+    return dtype
 
 
 def _original(stored: torch.Tensor, dtype: torch.dtype, shape: Any, sharded: Mapping[Any, Any]) -> torch.Tensor:
@@ -173,17 +249,21 @@ def _original(stored: torch.Tensor, dtype: torch.dtype, shape: Any, sharded: Map
     )
 
 
-def _sharded_by_shape(holder: Any) -> dict[Any, torch.Tensor]:
+def _sharded_by_shape(stateful: Any) -> dict[Any, torch.Tensor]:
     """Return the sharded parameters of a module or optimizer, by the shapes of the whole and of the local shard."""
-    tensors = [tensor for group in getattr(holder, "param_groups", ()) for tensor in group["params"]]
-    tensors += holder.parameters() if isinstance(holder, torch.nn.Module) else ()
+    tensors = [tensor for group in getattr(stateful, "param_groups", ()) for tensor in group["params"]]
+    tensors += stateful.parameters() if isinstance(stateful, torch.nn.Module) else ()
     return {(tuple(t.shape), tuple(t._local_tensor.shape)): t for t in tensors if is_sharded(t)}
 
 
-def _scheduled_groups(holder: Any) -> Any:
+def _scheduled_groups(stateful: Any) -> Any:
     """Return a scheduler's parameter groups. They are saved with it, since creating it resets rate and momentum."""
-    return holder.optimizer.param_groups if isinstance(holder, torch.optim.lr_scheduler.LRScheduler) else []
+    return stateful.optimizer.param_groups if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler) else []
 
 
-def _shapes(holder: Any) -> list[list[int]]:
-    return [list(tensor.shape) for group in getattr(holder, "param_groups", ()) for tensor in group["params"]]
+def _stored_name(stateful: Any) -> str:
+    return _STORED_NAMES.get(type(stateful).__name__, type(stateful).__name__)
+
+
+def _shapes(stateful: Any) -> list[list[int]]:
+    return [list(tensor.shape) for group in getattr(stateful, "param_groups", ()) for tensor in group["params"]]

@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.checkpoint.periodic import (
     HeldChunk,
-    Snapshot,
+    PeriodicCheckpoint,
     jobs_resumed,
     latest_whole,
-    read_snapshot,
+    read_parts,
     resume_text,
     resumed,
     write_part,
@@ -27,9 +27,9 @@ from kvstore.values.state import Arrays
 OPTIMIZER = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.9}}
 
 
-def write(folder: Path, number: int, job: str = "00000000", servers: int = 2) -> Snapshot:
+def write(folder: Path, number: int, job: str = "00000000", servers: int = 2) -> PeriodicCheckpoint:
     """Key 'w' of shape (3, 2) in two chunks on two servers; its value is the round."""
-    snapshot = Snapshot(folder, number, job, servers)
+    snapshot = PeriodicCheckpoint(folder, number, job, servers)
     for server in range(servers):
         arrays = {"value": np.full(3, number, np.float32), "state/momentum": np.full(3, server, np.float32)}
         chunks = [HeldChunk("w", (3, 2), 3 * server, number, arrays)] if server < 2 else []
@@ -46,14 +46,14 @@ def test_parts_make_whole_keys(tmp_path: Path) -> None:
     found = latest_whole(tmp_path)
     assert found.round == 7
     assert resumed(resume_text(found)) == (found, {"step": 7})
-    restored = read_snapshot(found)
+    restored = read_parts(found)
     np.testing.assert_array_equal(restored.arrays["w"]["value"], np.full((3, 2), 7, np.float32))
     np.testing.assert_array_equal(restored.arrays["w"]["state/momentum"], np.array([0, 0, 0, 1, 1, 1], np.float32))
     assert (restored.steps, restored.optimizer) == ({"w": 7}, OPTIMIZER)
 
 
 def test_a_master_and_a_state_that_one_chunk_lacks_are_what_they_stand_for(tmp_path: Path) -> None:
-    snapshot = Snapshot(tmp_path, 1, "00000000", 1)
+    snapshot = PeriodicCheckpoint(tmp_path, 1, "00000000", 1)
     first: Arrays = {
         "value": np.array([1, 2], np.float16),
         "master": np.array([1.0001, 2], np.float32),
@@ -61,7 +61,7 @@ def test_a_master_and_a_state_that_one_chunk_lacks_are_what_they_stand_for(tmp_p
     }
     chunks = [HeldChunk(3, (4,), 0, 1, first), HeldChunk(3, (4,), 2, 0, {"value": np.array([5, 6], np.float16)})]
     write_part(snapshot, 0, chunks, OPTIMIZER, {})
-    arrays = read_snapshot(snapshot).arrays[3]
+    arrays = read_parts(snapshot).arrays[3]
     np.testing.assert_array_equal(arrays["master"], np.array([1.0001, 2, 5, 6], np.float32))
     np.testing.assert_array_equal(arrays["state/momentum"], np.array([3, 4, 0, 0], np.float32))
 
@@ -77,9 +77,9 @@ def test_nothing_older_is_removed_before_two_newer_ones_are_complete(tmp_path: P
     write(tmp_path, 200, "aaaaaaaa")
     earlier = jobs_resumed(resume_text(latest_whole(tmp_path)))
     for number, part in ((300, 0), (300, 1), (400, 0)):
-        write_part(Snapshot(tmp_path, number, "bbbbbbbb", 2), part, [], OPTIMIZER, {}, earlier)
+        write_part(PeriodicCheckpoint(tmp_path, number, "bbbbbbbb", 2), part, [], OPTIMIZER, {}, earlier)
     assert rounds(tmp_path) == {100, 200, 300, 400}
-    write_part(Snapshot(tmp_path, 400, "bbbbbbbb", 2), 1, [], OPTIMIZER, {}, earlier)
+    write_part(PeriodicCheckpoint(tmp_path, 400, "bbbbbbbb", 2), 1, [], OPTIMIZER, {}, earlier)
     assert rounds(tmp_path) == {300, 400}
 
 
@@ -89,7 +89,7 @@ def test_a_job_removes_the_files_of_its_whole_run_and_of_no_other(tmp_path: Path
     for job, numbers in (("bbbbbbbb", [200]), ("cccccccc", [300, 400, 500])):
         earlier = jobs_resumed(resume_text(latest_whole(tmp_path)))
         for number in numbers:
-            write_part(Snapshot(tmp_path, number, job, 1), 0, [], OPTIMIZER, {}, earlier)
+            write_part(PeriodicCheckpoint(tmp_path, number, job, 1), 0, [], OPTIMIZER, {}, earlier)
     assert rounds(tmp_path) == {1, 400, 500}
     for number in (5, 10, 15):  # a job that did not resume
         write(tmp_path, number, "dddddddd")
@@ -130,8 +130,8 @@ def test_the_one_before_is_used_and_the_reason_told(
 
 
 def test_parts_of_two_jobs_are_no_snapshot(tmp_path: Path) -> None:
-    write_part(Snapshot(tmp_path, 5, "aaaaaaaa", 2), 0, [], OPTIMIZER, {})
-    write_part(Snapshot(tmp_path, 5, "bbbbbbbb", 2), 1, [], OPTIMIZER, {})
+    write_part(PeriodicCheckpoint(tmp_path, 5, "aaaaaaaa", 2), 0, [], OPTIMIZER, {})
+    write_part(PeriodicCheckpoint(tmp_path, 5, "bbbbbbbb", 2), 1, [], OPTIMIZER, {})
     with pytest.raises(CheckpointError, match="contains no complete checkpoint"):
         latest_whole(tmp_path)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.distributed.saving.chunk_states import read_states
+from kvstore.distributed.checkpoint.server_state import read_states
 from kvstore.terms import Role
 
 MakeCluster = Callable[..., Any]
@@ -50,7 +50,7 @@ def read(cluster: Any) -> tuple[Any, set[int]]:
     """The saved value, and the rounds of its chunks."""
     worker = cluster.workers[0]
     calls: Any = Calls(worker)
-    checkpoint, rounds = read_states(calls, worker.keys.values(), values=True, all_here=False)
+    checkpoint, rounds = read_states(calls, worker.keys.values(), values=True, all_live=False)
     return checkpoint.arrays["w"]["value"], rounds["w"]
 
 

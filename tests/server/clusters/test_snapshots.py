@@ -11,8 +11,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import latest_whole, read_snapshot, resume_text, resumed
-from kvstore.distributed.saving.snapshots import Snapshots
+from kvstore.checkpoint.periodic import latest_whole, read_parts, resume_text, resumed
+from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.distributed.checkpoint.periodic import PeriodicWriter
+from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.errors import KVStoreError
 from kvstore.terms import Role
 from tests.simulator.network import Faults
@@ -44,10 +46,16 @@ def gradient(rank: int, step: int) -> Any:
     return np.random.default_rng([rank, step]).integers(-9, 9, ELEMENTS).astype(np.float32)
 
 
-def train(worker: Any, snapshots: Snapshots, chance: random.Random) -> Iterator[Any]:
+def writer_of(cluster: Any, worker: Any, calls: Any, registry: Any = None, machine: Any = None) -> PeriodicWriter:
+    ranks, no_settings = tuple(range(len(cluster.workers))), None
+    state = WorkerState(calls, no_settings, worker.keys, registry or Registry(), worker.rank, len(ranks), ranks)
+    return PeriodicWriter(state, cluster.config, machine or cluster.simulator.machine(worker.name), 0, enabled=True)
+
+
+def train(worker: Any, snapshots: PeriodicWriter, chance: random.Random) -> Iterator[Any]:
     """Key 'slow' is pushed at every other step. Workers run ahead of each other: they pull rarely."""
     for step in range(STEPS):
-        snapshots.before_push([worker.keys["w"]], worker.keys, {"step": step})
+        snapshots.before_push([worker.keys["w"]], {"step": step})
         yield worker.push("w", gradient(worker.rank, step))
         if step % 2:
             yield worker.push("slow", gradient(worker.rank, step))
@@ -77,7 +85,7 @@ def test_a_snapshot_is_one_moment_between_two_steps(seed: int, make_cluster: Mak
     calls = [Calls(worker) for worker in cluster.workers]
     programs = []
     for worker in cluster.workers:
-        snapshots = Snapshots(calls[worker.rank], cluster.config, cluster.simulator.machine(worker.name), 0)
+        snapshots = writer_of(cluster, worker, calls[worker.rank])
         programs.append(train(worker, snapshots, random.Random(f"{seed} {worker.rank}")))
     cluster.run_programs(programs)
     cluster.simulator.run(5.0)
@@ -87,7 +95,7 @@ def test_a_snapshot_is_one_moment_between_two_steps(seed: int, make_cluster: Mak
     found = latest_whole(tmp_path)
     assert found.round == 8
     assert resumed(resume_text(found)) == (found, {"step": 8})
-    saved = read_snapshot(found)
+    saved = read_parts(found)
     assert saved.arrays.keys() == {"w", "slow"}
     for key, (value, momentum) in expected(8).items():
         np.testing.assert_array_equal(saved.arrays[key]["value"], value)
@@ -105,7 +113,9 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     calls: list[Any] = [Calls(worker) for worker in cluster.workers]
     members = [SimpleNamespace(rank=rank, job="", gone={(Role.WORKER, 0)}) for rank in range(3)]
     machines: list[Any] = [SimpleNamespace(member=member, snapshot_rounds=()) for member in members]
-    snapshots = [Snapshots(calls[worker.rank], cluster.config, machines[worker.rank], 0) for worker in cluster.workers]
+    snapshots = [
+        writer_of(cluster, worker, calls[worker.rank], machine=machines[worker.rank]) for worker in cluster.workers
+    ]
     programs = [
         train(worker, snapshots[worker.rank], random.Random(f"{seed} {worker.rank}")) for worker in cluster.workers
     ]
@@ -132,15 +142,18 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     cluster.set_optimizer("sgd", learning_rate=1)
     (worker,) = cluster.workers
     key, announced = worker.keys["w"], []
-    monkeypatch.setattr("kvstore.distributed.saving.snapshots.time", SimpleNamespace(monotonic=lambda: key.round))
+    monkeypatch.setattr("kvstore.distributed.checkpoint.periodic.time", SimpleNamespace(monotonic=lambda: key.round))
     calls: Any = Calls(worker)
-    snapshots = Snapshots(calls, cluster.config, cluster.simulator.machine(worker.name), 0)
+    snapshots = writer_of(cluster, worker, calls, registry := Registry())
     monkeypatch.setattr(type(key), "nbytes", megabytes * 1e6)
     finished = SimpleNamespace(start=lambda: None, is_alive=lambda: False)
-    monkeypatch.setattr("kvstore.distributed.saving.snapshots.threading", SimpleNamespace(Thread=lambda **_: finished))
-    snapshots.keep("average", lambda: np.zeros(copied * 10**6, np.uint8), replicated=False)
+    monkeypatch.setattr(
+        "kvstore.distributed.checkpoint.periodic.threading", SimpleNamespace(Thread=lambda **_: finished)
+    )
+    entry = Entry("average", False, bytes, serialize_periodic=lambda: np.zeros(copied * 10**6, np.uint8))
+    registry.add("average", entry)
     for second in range(61):  # a round takes one
-        snapshots.before_push([key], worker.keys, {})
+        snapshots.before_push([key], {})
         if snapshots.due:
             announced.append(second)
         cluster.wait([worker.push("w", gradient(0, second))])

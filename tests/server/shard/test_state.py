@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.optimizer.spec import create_optimizer, make_spec
-from kvstore.server.shard.saving.state import read_state, write_state
+from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.terms import Frame
 

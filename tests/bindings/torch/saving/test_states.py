@@ -139,8 +139,8 @@ def test_files_that_are_none(tmp_path: Path) -> None:
         load_states(optimizer, tmp_path / "cut")
     with pytest.raises(CheckpointError, match="nowhere/states cannot be written"):
         save_states(optimizer, tmp_path / "nowhere" / "states")
-    optimizer.state[optimizer.param_groups[0]["params"][0]]["odd"] = {1, 2}
-    with pytest.raises(CheckpointError, match="contains a set at /state/0/odd"):
+    optimizer.state[optimizer.param_groups[0]["params"][0]]["odd"] = range(2)
+    with pytest.raises(CheckpointError, match="contains a range at /state/0/odd"):
         save_states(optimizer, tmp_path / "states")
 
 

@@ -40,9 +40,9 @@ def train(steps: int, killed_at: int = -1) -> dict[str, Any]:
         kv.user_state = {"step": step, "epoch": "third"}
         if step == 3:
             kv.set_learning_rate(0.01)
-        if killed_at > 0 and kv.rank == 0 and (writing := kv._snapshots._writing):  # type: ignore[attr-defined]
+        if killed_at > 0 and kv.rank == 0 and (writing := kv._checkpoints._writer._writing):  # type: ignore[attr-defined]
             writing.wait(60)  # a snapshot that is due while another is being written is left out
-        for writer in kv._snapshots._writers:  # type: ignore[attr-defined]
+        for writer in kv._checkpoints._writer._writers:  # type: ignore[attr-defined]
             writer.join(60)
         if step == killed_at and not first:
             tell(f"waiting{kv.rank}")

@@ -1,4 +1,4 @@
-"""One server's part in a snapshot: each chunk as it was right after a certain round, written while training goes on.
+"""One server's part of a periodic checkpoint: each chunk as it was after a certain round, written during training.
 
 Pure. A worker says between two of its steps how often it has pushed each key. That reaches this server before the
 worker's next push, without which no later round can complete, so no chunk is beyond its round by then. Chunks that have
@@ -18,11 +18,11 @@ from typing import Any
 import msgspec
 
 from kvstore.checkpoint.format import SavedTable
-from kvstore.checkpoint.periodic import HeldChunk, Snapshot, write_part
+from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, write_part
 from kvstore.errors import ConfigError, KVStoreError, ProtocolError
 from kvstore.network.messages import TakeSnapshot
+from kvstore.server.shard.checkpoint.chunk_state import held_arrays
 from kvstore.server.shard.rows.chunk import RowChunk
-from kvstore.server.shard.saving.state import held_arrays
 from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.terms import Key
@@ -46,22 +46,22 @@ class _Part:
     written: Future[None] = field(default_factory=Future)
 
 
-class SnapshotWriter:
-    """Takes one snapshot at a time; a later one takes the place of one that does not get done."""
+class PartWriter:
+    """Takes one checkpoint at a time; a later one replaces one that does not complete."""
 
     def __init__(self, submit: Callable[[Callable[[], None]], object], earlier_jobs: Sequence[str] = ()) -> None:
         """`submit` runs the call that writes the file, perhaps in another thread. `earlier_jobs`: see `write_part`."""
         self.user_state: UserState = {}
-        """The user's state that came with the last snapshot, which the server tells in its status."""
+        """The user's state that came with the last checkpoint, which the server reports in its status."""
         self._submit = submit
         self._earlier_jobs = earlier_jobs
         self._part: _Part | None = None
 
-    def take(self, message: TakeSnapshot, shard: Shard, snapshot: Snapshot, server: int) -> Future[None]:
+    def take(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> Future[None]:
         """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
 
         Raises:
-            ConfigError: there is nothing worth keeping. ProtocolError: it comes too late.
+            ConfigError: there is nothing to save. ProtocolError: it comes too late.
         """
         asked = message.round, message.keys, message.rounds
         if self._part is not None and self._part.asked == asked:
@@ -91,7 +91,7 @@ class SnapshotWriter:
         optimizer: dict[str, Any] = msgspec.json.decode(shard.optimizer or "{}")
         write = partial(
             write_part,
-            snapshot,
+            checkpoint,
             server,
             optimizer=optimizer,
             user_state=message.user_state,
@@ -99,13 +99,13 @@ class SnapshotWriter:
         )
         part = self._part = _Part(asked, write, len(wanted), sums=not optimizer, own_optimizers=own)
         for stored, chunk, number in wanted:
-            chunk.after_round = partial(self._look, part, stored, chunk, number)
+            chunk.after_round = partial(self._take_chunk, part, stored, chunk, number)
             chunk.after_round()
         if not wanted:
             self._submit(partial(_write, part))
         return part.written
 
-    def _look(self, part: _Part, stored: StoredKey, chunk: StoredChunk, number: int) -> None:
+    def _take_chunk(self, part: _Part, stored: StoredKey, chunk: StoredChunk, number: int) -> None:
         """Take the chunk if it is at its round."""
         if chunk.round < number:
             return

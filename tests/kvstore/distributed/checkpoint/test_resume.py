@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.checkpoint.periodic import HeldChunk, Snapshot, latest_whole, resume_text, write_part
+from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, latest_whole, resume_text, write_part
 from kvstore.errors import ArrayError, CheckpointError
 from tests.kvstore.conftest import wait_for_snapshot
 
@@ -19,7 +19,7 @@ MakeJob = Callable[..., Any]
 @pytest.fixture
 def saved(tmp_path: Path) -> str:
     """A checkpoint of round 40 by two servers: key 'w' is [1, 2, 3, 4], its momentum 1, the learning rate 0.5."""
-    snapshot = Snapshot(tmp_path, 40, "00000000", 2)
+    snapshot = PeriodicCheckpoint(tmp_path, 40, "00000000", 2)
     optimizer = {"name": "sgd", "params": {"learning_rate": 0.5, "momentum": 0.5}}
     for server, value in enumerate(([1, 2], [3, 4])):
         arrays = {"value": np.array(value, np.float32), "state/momentum": np.ones(2, np.float32)}
@@ -94,8 +94,8 @@ def test_without_an_optimizer_there_is_one_warning_and_training_goes_on(
     store.init("w", np.zeros(4, np.float32))
     for _ in range(5):
         store.pushpull("w", np.ones(4, np.float32))
-        if store._snapshots._writing is not None:
-            store._snapshots._writing.join(20)
+        if store._checkpoints._writer._writing is not None:
+            store._checkpoints._writer._writing.join(20)
     (text,) = caplog.messages
     assert "skipping the checkpoint of round 1: no optimizer is set on the servers" in text
     assert list(tmp_path.iterdir()) == []
@@ -107,7 +107,7 @@ def test_a_resumed_job_counts_on(make_job: MakeJob, saved: str, tmp_path: Path) 
     store.init("w", np.zeros(4, np.float32))
     for _ in range(4):  # the snapshot is taken as the next round begins
         store.pushpull("w", np.ones(4, np.float32))
-    store._snapshots._writing.wait(20)
+    store._checkpoints._writer._writing.wait(20)
     assert latest_whole(tmp_path).round == 42
 
 
@@ -139,11 +139,11 @@ def test_all_ranks_write_when_the_clock_of_rank_0_says_so(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "kvstore.distributed.saving.snapshots.SHORTEST_INTERVAL", 30.0
+        "kvstore.distributed.checkpoint.periodic.SHORTEST_INTERVAL", 30.0
     )  # no other one, however slow this is
     job = make_job(3, 2, snapshot_dir=str(tmp_path))
     job.parallel(train("2bit", 2))
-    job.stores[0]._snapshots._last_time -= 30
+    job.stores[0]._checkpoints._writer._last_time -= 30
     job.parallel(train("2bit"))
     snapshot = latest_whole(tmp_path)
     assert (snapshot.round, snapshot.ranks()) == (3, {0, 1, 2})
@@ -165,10 +165,10 @@ def test_files_of_workers_that_are_damaged_missing_or_left_over(
     caplog.clear()
     for workers in (1, 3):
         assert len(set(make_job(workers, resume=resume_text(latest)).parallel(train("2bit", 8)))) == 1
-    damaged, missing, left_over = sorted(caplog.messages)
+    left_over, damaged, missing = sorted(caplog.messages)
     assert "rank 1 is resuming without its local state" in damaged and "is corrupt" in damaged
     assert "rank 2 is resuming without its local state" in missing and "cannot be read" in missing
-    assert "this job has no ranks [1]" in left_over
+    assert "this job has no rank 1" in left_over
 
 
 def test_a_snapshot_follows_where_its_round_is_left_out(make_job: MakeJob, tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_it_is_told_once_that_new_keys_hold_snapshots_up(
     store = make_job(snapshot_dir=str(tmp_path)).stores[0]
     train("2bit")(store)
     store.init("new", np.zeros(4, np.float32))
-    store._snapshots._step_began -= 61
+    store._checkpoints._writer._step_began -= 61
     for told in (0, 1, 1):  # the first push may belong to a slow step
         store.pushpull("new", np.ones(4, np.float32))
         assert caplog.text.count("no checkpoints are written while kv.round does not advance: key 'new'") == told

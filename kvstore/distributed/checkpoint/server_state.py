@@ -1,4 +1,4 @@
-"""Reads and writes what the servers hold of a worker's keys, chunk by chunk: for `save`, `load` and `set_value`."""
+"""Reads and writes the servers' state of keys, chunk by chunk: for `save`, `load`, `--resume` and `set_value`."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ from kvstore.values.state import (
     joined,
 )
 
-PATIENCE = 2.0
-"""Seconds in which the pushes of the other ranks should be in, after a worker was lost."""
+PUSH_TIMEOUT = 2.0
+"""Seconds to wait for the pushes of the other ranks, after a worker was lost."""
 
 
 def read_states(
-    calls: Calls, keys: Iterable[DistKey], values: bool, all_here: bool
+    calls: Calls, keys: Iterable[DistKey], values: bool, all_live: bool
 ) -> tuple[Checkpoint, dict[Key, set[int]]]:
     """Return the optimizer's arrays and steps of the keys, and the rounds at which their chunks were found.
 
     Args:
         values: also read the values, and all other arrays that the servers hold.
-        all_here: no worker is out, so all have stopped pushing, and there is no round to wait for.
+        all_live: no worker is out, so all have stopped pushing, and there is no round to wait for.
     """
     checkpoint, rounds = Checkpoint(), {}
-    for key, states in _read_keys(calls, list(keys), values, 0.0 if all_here else PATIENCE):
+    for key, states in _read_keys(calls, list(keys), values, 0.0 if all_live else PUSH_TIMEOUT):
         if isinstance(key, RowKey):
             arrays, own = streamed_arrays(calls, key, [state for state, _ in states]), states[0][0].optimizer
             checkpoint.tables[key.key] = saved_table(None if own is None else spec_from_json(own))
@@ -61,14 +61,14 @@ def read_states(
 
 
 def _read_keys(
-    calls: Calls, keys: Sequence[DistKey], values: bool, patience: float
+    calls: Calls, keys: Sequence[DistKey], values: bool, timeout: float
 ) -> Iterator[tuple[DistKey, list[Answer]]]:
     """Yield each key with the states of its chunks. Requests run ahead, so a key does not cost a round trip."""
 
     def request(key: DistKey, chunk: int) -> Request:
         message = ReadState(
             sequence=0, rank=key.rank, key=key.key, chunk=chunk, values=values,
-            round=key.round if patience else 0, timeout=patience,
+            round=key.round if timeout else 0, timeout=timeout,
         )  # fmt: skip
         return Request(server_address(key.server(chunk)), message, size=key.chunk_bytes(chunk))
 
@@ -79,38 +79,38 @@ def _read_keys(
                 yield key, list(islice(answers, len(key.chunks)))
                 done += 1
     except OperationTimeoutError:
-        if not patience:
+        if not timeout:
             raise
         # Another rank has not come as far as this one, and will not: take what there is.
         yield from _read_keys(calls, keys[done:], values, 0.0)
 
 
 class KeyState(NamedTuple):
-    """What to give the servers of a key: those of its `arrays` that belong there; see `WriteState`.
+    """A key's state for the servers, which get those `arrays` that belong there; see `WriteState`.
 
     An optimizer that gets no state starts afresh. Without a step the value alone is set, and nothing else changes.
-    `step` counts the optimizer's updates, and `earlier` the rounds of the training that this job has not counted.
+    `step` counts the optimizer's updates, and `round_offset` the rounds of the training before this job's first.
     """
 
     key: DistKey
     arrays: Arrays
     step: int | None
-    earlier: int | None = None
+    round_offset: int | None = None
 
 
 def write_states(calls: Calls, keys: Sequence[DistKey], states: Iterable[KeyState]) -> None:
     """Write the states of some of the `keys`. They are taken one by one, so they may be made as they are needed."""
 
     def requests() -> Iterator[Request]:
-        for key, arrays, step, earlier in states:
+        for key, arrays, step, round_offset in states:
             if isinstance(key, RowKey):
-                write_table(calls, key, arrays, step, earlier)
+                write_table(calls, key, arrays, step, round_offset)
                 continue
             flats = {name: array.reshape(-1) for name, array in arrays.items() if name.startswith(ON_SERVERS)}
             for chunk in key.chunks:
                 message = WriteState(
                     sequence=0, rank=key.rank, key=key.key, chunk=chunk, names=list(flats),
-                    dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=earlier,
+                    dtypes=[flat.dtype.name for flat in flats.values()], step=step, earlier=round_offset,
                 )  # fmt: skip
                 frames = [as_bytes_view(flat[key.part(chunk)].copy()) for flat in flats.values()]
                 yield Request(server_address(key.server(chunk)), message, frames, size=key.chunk_bytes(chunk))

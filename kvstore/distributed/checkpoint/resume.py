@@ -1,12 +1,11 @@
-"""How a job that `launch --resume` started goes on: keys get what the snapshot has of them as the script makes them.
+"""`--resume` in a distributed job: restores each key from the checkpoint as the script creates it.
 
-The script is the one that began the training. Rank 0 alone reads the snapshot, and gives the servers its values in
-place of those that the script gives to `init`, or to the first `broadcast` of a key. The optimizer's state and its
-full-precision master values follow once the script has set its optimizer. No round can complete before that, since it
-needs rank 0's push. A snapshot has no value for keys that were never pushed, or that only hold a sum of gradients:
-these get the script's values.
+The script is the one that began the training. Only rank 0 reads the servers' state. It replaces the values that the
+script passes to `init`, or to the first `broadcast` of a key. The optimizer's state and the float32 master values
+follow once the script has set its optimizer. No round can complete before that, since it needs rank 0's push. Keys that
+were never pushed, or that only hold a sum of gradients, get the script's values.
 
-Each rank also reads its own file of the snapshot, with its residuals, if there is one.
+Each rank also reads its own file, with its residuals and registered state, if there is one.
 """
 
 from __future__ import annotations
@@ -21,18 +20,16 @@ import numpy as np
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
-from kvstore.checkpoint.state import check_states, filled_encoder, make_dense, own_optimizers, share_of
-from kvstore.distributed.calls import Calls
+from kvstore.checkpoint.state import make_dense, own_optimizers, share_of
+from kvstore.distributed.checkpoint.restore import Restorer
+from kvstore.distributed.checkpoint.server_state import KeyState
+from kvstore.distributed.checkpoint.worker_state import WorkerState, codec_state
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.saving.checkpoint import accumulates, unsent_arrays
-from kvstore.distributed.saving.chunk_states import KeyState, write_states
-from kvstore.distributed.settings import JobSettings
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
 from kvstore.terms import Key
 from kvstore.values.arrays import check_match, host_view
-from kvstore.values.dtypes import NDArray
-from kvstore.values.state import CODEC, OPTIMIZER, VALUE, Arrays, below, prefixed
+from kvstore.values.state import OPTIMIZER, VALUE, Arrays, below, prefixed
 
 log = logging.getLogger("kvstore")
 
@@ -48,31 +45,23 @@ class _Table:
 
 
 class Resumption:
-    """Holds what the job has not taken from the snapshot yet. Each rank has its file, and rank 0 the servers' too."""
+    """Holds the parts of the checkpoint that the job has not restored yet."""
 
-    def __init__(self, snapshot: Source, calls: Calls, settings: JobSettings, rank: int, num_workers: int) -> None:
-        """Read the snapshot. Raises CheckpointError."""
-        self._name = str(snapshot)
-        self._calls = calls
-        self._settings = settings
-        self._saved = read_for_resume(snapshot) if rank == 0 else Checkpoint()
-        self._rank = rank
-        self._per_rank: dict[Key, Arrays] = {}
-        self._own_state: dict[str, NDArray] = {}
-        self._why_no_file = ""
-        """Why this rank's file could not be read. It is logged once, and only if the rank needs that file."""
-        try:
-            own = snapshot.read_worker(rank)
-            self._per_rank, self._own_state = own.arrays, own.registered
-            if isinstance(snapshot, SavedFile) and not own.save:
-                self._why_no_file = f"{snapshot.worker_file(rank)} is missing or belongs to a different save"
-                self._own_state = self._saved.registered  # a local store has it in the same file
-        except CheckpointError as error:
-            self._why_no_file = str(error)
-        if rank == 0 and (absent := sorted(snapshot.ranks() - set(range(num_workers)))):
-            log.warning("this job has no ranks %s: their residuals and local state in %s are lost", absent, snapshot)
+    def __init__(self, worker: WorkerState, source: Source) -> None:
+        """Read the checkpoint. Raises CheckpointError."""
+        self.restorer = Restorer(worker, source)
+        self._name, self._settings, self._registry = str(source), worker.settings, worker.registry
+        self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
+        self.restorer.read_own(required=False)
+        self._registry.unclaimed = self._saved.registered | self.restorer.own.registered
+        self._saved.registered, self.restorer.own.registered = {}, {}  # each state is freed once it is claimed
+        if isinstance(source, SavedFile) and not (self.restorer.own.save or self.restorer.own_file_problem):
+            file = source.worker_file(worker.rank)
+            self.restorer.own_file_problem = f"{file} is missing or belongs to a different save"
+        if worker.rank == 0:
+            self.restorer.warn_of_absent_ranks()
         self._optimizer: Optimizer[Any] | None = None
-        self._made: dict[Key, DistKey] = {}
+        self._waiting: dict[Key, DistKey] = {}
         """Keys that have their values, but wait for an optimizer."""
         self._restored: list[tuple[DistKey, Arrays]] = []
         """Optimizer state, kept until the first push: torch's `Trainer` resets it once it knows the batch size."""
@@ -80,18 +69,8 @@ class Resumption:
         """Row-sparse keys that had their own optimizer, until the first push."""
         self._has_pushed = False
 
-    def kept_state(self, name: str, replicated: bool) -> NDArray | None:
-        """Return the bytes that a binding saved under this name by `DistStore.keep`, or None."""
-        if not replicated and name not in self._own_state:
-            self._warn_of_missing_file()
-        return (self._saved.registered if replicated else self._own_state).pop(name, None)
-
-    def optional_state(self, name: str) -> NDArray | None:
-        """Return bytes of this rank that only a file of `save` has, or None."""
-        return self._own_state.pop(name, None)
-
     def values(self, keys: Sequence[DistKey]) -> dict[DistKey, Any]:
-        """Return the values with which new keys go on, of those that the snapshot has.
+        """Return the saved values of those new keys that the checkpoint has.
 
         Raises:
             ArrayError: a key has another shape or dtype there.
@@ -113,30 +92,23 @@ class Resumption:
             CheckpointError: it is the state of another optimizer.
         """
         for key, value in values.items():
-            unsent = {name.removeprefix(CODEC): array for name, array in self._per_rank.pop(key.key, {}).items()}
-            filled_encoder(self._name, key.encoder, {name: unsent[name] for name in unsent if not accumulates(name)})
+            self.restorer.restore_encoder(key.encoder, increments=False)
             if self._saved.has_own_optimizer(key.key) and key.key in self._saved.arrays:
                 spec = own_optimizers(self._name, self._saved)[key.key].spec
                 self._tables[key.key] = _Table(key, spec, share_of(self._saved, [key.key], own=True))
                 del self._saved.arrays[key.key]
             elif key.key in self._saved.arrays:
-                self._made[key.key] = key
+                self._waiting[key.key] = key
                 if not key.template.row_sparse:
                     self._saved.arrays[key.key].setdefault(VALUE, host_view(value, key.key))
         if self._optimizer is None and self._saved.optimizer is not None:
             return
-        part = Checkpoint(
-            arrays={key: self._saved.arrays[key] for key in self._made},
-            steps={key: self._saved.steps[key] for key in self._made}, optimizer_name=self._saved.optimizer_name,
-        )  # fmt: skip
-        extents = {key: (made.template.shape, made.dtype) for key, made in self._made.items()}
-        check_states(self._name, part, extents, self._optimizer)
-        keys = list(self._made.values())
-        with self._calls.showing("restoring keys", sum(key.nbytes for key in keys)):
-            self._write(keys, map(self._take_saved, keys))
+        keys = list(self._waiting.values())
+        self.restorer.check_optimizer_state(share_of(self._saved, list(self._waiting)), keys, self._optimizer)
+        self._write(keys, map(self._take_saved, keys))
 
     def _take_saved(self, key: DistKey) -> Arrays:
-        del self._made[key.key]
+        del self._waiting[key.key]
         arrays = self._saved.arrays.pop(key.key)
         state = prefixed(OPTIMIZER, below(OPTIMIZER, arrays))
         if not self._has_pushed:
@@ -149,13 +121,13 @@ class Resumption:
             KeyState(key, own, self._saved.steps[key.key], key.encoder.earlier)
             for key, own in zip(keys, arrays, strict=True)
         )
-        write_states(self._calls, keys, states)
+        self.restorer.write_keys(keys, states)
 
     def set_optimizer(self, spec: OptimizerSpec, table: Key | None = None) -> None:
-        """The script has set its optimizer: it goes on with the state and the learning rate that the snapshot has.
+        """Give the optimizer that the script has set the saved state and learning rate.
 
         Raises:
-            CheckpointError: it is not the one that the snapshot has the state of.
+            CheckpointError: the checkpoint has the state of another optimizer.
         """
         if table is not None:
             self._set_own_optimizer(spec, table)
@@ -177,8 +149,8 @@ class Resumption:
 
     def _set_own_optimizer(self, spec: OptimizerSpec, key: Key) -> None:
         """`set_optimizer` for the optimizer of one row-sparse key."""
-        self._restored = [(made, state) for made, state in self._restored if made.key != key]
-        if (waiting := self._made.pop(key, None)) is not None:  # it was saved with the store's optimizer
+        self._restored = [(waiting, state) for waiting, state in self._restored if waiting.key != key]
+        if (waiting := self._waiting.pop(key, None)) is not None:  # it was saved with the store's optimizer
             saved = msgspec.convert(self._saved.optimizer, OptimizerSpec)
             self._tables[key] = _Table(waiting, saved, share_of(self._saved, [key]))
             del self._saved.arrays[key]
@@ -189,10 +161,8 @@ class Resumption:
 
     def _write_table(self, table: _Table, spec: OptimizerSpec) -> None:
         key = table.key
-        check_states(self._name, table.saved, {key.key: (key.template.shape, key.dtype)}, create_optimizer(spec))
-        arrays = {name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}
-        with self._calls.showing("restoring keys", key.nbytes * len(arrays)):
-            self._write([key], [arrays])
+        self.restorer.check_optimizer_state(table.saved, [key], create_optimizer(spec))
+        self._write([key], [{name: array for name, array in table.saved.arrays[key.key].items() if name != VALUE}])
         table.is_set = True
 
     def _restore_rate(self, spec: OptimizerSpec, saved: OptimizerSpec, key: Key | None = None) -> None:
@@ -206,7 +176,7 @@ class Resumption:
             self._settings.set_learning_rate(rate, saved.lr_mult, key)
 
     def restore_optimizer_settings(self) -> None:
-        """Install the snapshot's optimizer in place of the script's, if it has the same rule. Call it before `init`."""
+        """Install the saved optimizer in place of the script's, if it has the same rule. Call it before `init`."""
         if self._optimizer is None or self._has_pushed or self._optimizer.spec.name != self._saved.optimizer_name:
             return
         saved = create_optimizer(msgspec.convert(self._saved.optimizer, OptimizerSpec))
@@ -215,10 +185,10 @@ class Resumption:
             self._settings.restore_optimizer(saved.spec)
             self._optimizer = saved
 
-    def check_complete(self, pushed: Iterable[DistKey]) -> None:
-        """Warn at the first push of what the script has not made, and at the second of residuals that were lost."""
-        if self._why_no_file and any(key.round == 1 and unsent_arrays(key, False) for key in pushed):
-            self._warn_of_missing_file()
+    def before_push(self, pushed: Iterable[DistKey]) -> None:
+        """Warn at the first push of state that the script has not claimed, and at the second of lost residuals."""
+        if self.restorer.own_file_problem and any(key.round == 1 and codec_state(key, False) for key in pushed):
+            self.restorer.warn_of_own_file()
         if self._has_pushed:
             return
         for name, table in self._tables.items():
@@ -228,28 +198,9 @@ class Resumption:
                 self._write_table(table, table.optimizer)
         self._has_pushed, self._restored, self._tables = True, [], {}
         if self._optimizer is None and self._saved.optimizer is not None:
-            log.warning(
-                "%s contains the state of the optimizer %r, but no optimizer is set",
-                self._name,
-                self._saved.optimizer_name,
-            )
-        if left_state := self._saved.registered.keys() | self._own_state.keys():
-            text = (
-                "%s contains the state of %d more objects than the script has registered: call register_state as in "
-                "the run that saved it"
-            )
-            log.warning(text, self._name, len(left_state))
-        if left := (self._saved.arrays.keys() | self._per_rank.keys()) - self._made.keys():
-            named = ", ".join(sorted(map(repr, left))[:5])
-            log.warning(
-                "%s has %d keys that the script has not initialized: %s. Were they renamed?",
-                self._name,
-                len(left),
-                named,
-            )
-
-    def _warn_of_missing_file(self) -> None:
-        if self._why_no_file:
-            text = "rank %d is resuming without its local state (residuals, buffers, local optimizer state): %s"
-            log.warning(text, self._rank, self._why_no_file)
-            self._why_no_file = ""
+            text = "%s contains the state of the optimizer %r, but no optimizer is set"
+            log.warning(text, self._name, self._saved.optimizer_name)
+        self._registry.warn_of_unclaimed(self._name)
+        if left := (self._saved.arrays.keys() | self.restorer.own.arrays.keys()) - self._waiting.keys():
+            text = "%s has %d keys that the script has not initialized: %s. Were they renamed?"
+            log.warning(text, self._name, len(left), ", ".join(sorted(map(repr, left))[:5]))

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
-from kvstore.distributed.saving.chunk_states import KeyState, read_states, write_states
+from kvstore.distributed.checkpoint.server_state import KeyState, read_states, write_states
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ArrayError, CheckpointError, ConfigError, KeyNotInitializedError, OperationTimeoutError
 from kvstore.local.store import LocalStore
@@ -277,7 +277,7 @@ def test_every_rank_learns_at_once_that_writing_to_the_servers_failed(
         raise OperationTimeoutError("too slow today")
 
     with monkeypatch.context() as patch:
-        patch.setattr("kvstore.distributed.saving.checkpoint.write_states", fail)
+        patch.setattr("kvstore.distributed.checkpoint.restore.write_states", fail)
         for load in (DistStore.load, DistStore.load_optimizer_states):
             began = time.monotonic()
             errors = job.errors(lambda store, load=load: load(store, tmp_path / "job"))
@@ -368,7 +368,7 @@ def test_an_optimizer_of_a_file_decides_how_keys_are_placed(
 
 
 def from_servers(store: DistStore, values: bool) -> Checkpoint:
-    return read_states(store._calls, store._keys.values(), values, all_here=True)[0]
+    return read_states(store._calls, store._keys.values(), values, all_live=True)[0]
 
 
 def to_servers(store: DistStore, checkpoint: Checkpoint) -> None:

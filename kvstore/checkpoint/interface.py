@@ -1,0 +1,70 @@
+"""`Checkpoints`: the interface through which bindings take part in a store's checkpoints, as `store.checkpoints`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from kvstore.checkpoint.consensus import Exchange
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.values.dtypes import NDArray
+from kvstore.values.progress import UserState
+
+
+class Checkpoints:
+    """The implementation for a single-process store. `DistCheckpoints` extends it for a distributed job.
+
+    Attributes:
+        user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
+        periodic: whether the job has a directory for periodic checkpoints.
+        resuming: whether this worker started from a checkpoint with `--resume`. False on a replacement worker.
+    """
+
+    periodic = False
+    resuming = False
+
+    def __init__(self, save: Callable[[Path], None] | None = None) -> None:
+        """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
+        self.user_state: UserState = {}
+        self.registry = Registry()
+        self._save = save
+
+    @property
+    def periodic_due(self) -> bool:
+        """Whether a periodic checkpoint is taken at the first push of the next step."""
+        return False
+
+    @property
+    def workers_replaceable(self) -> bool:
+        """Whether the job replaces lost workers. A replacement takes no part in broadcasts, `save` or `load`."""
+        return False
+
+    def register(self, name: str, entry: Entry) -> NDArray | None:
+        """Include an object in checkpoints for as long as the caller holds `entry`.
+
+        Returns the state that `load` or `--resume` has already read for this name, or None. After `--resume`, only rank
+        0 gets replicated state.
+        """
+        return self.registry.add(name, entry)
+
+    def after_load(self, method: Callable[[Checkpoint], None]) -> None:
+        """Call a bound method with the checkpoint at the end of each `load`. It may use the store."""
+        self.registry.after_load(method)
+
+    def agreement(self, topic: str, context: str) -> Exchange:
+        """Return the exchange among the store's workers for `run_on_all_ranks`; see `agreement_exchange`."""
+        return lambda result, error: [result]
+
+    def save_servers(self, path: Path) -> Checkpoint:
+        """Write the keys and the optimizer on the lowest live rank, and return the rest of this worker's codec state.
+
+        It waits for no other worker, so call it after this worker has pulled its last round. Raises CheckpointError.
+        """
+        assert self._save is not None
+        self._save(path)
+        return Checkpoint()
+
+    def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """Return the description and content of the latest periodic file of one of these workers in this job."""
+        return None

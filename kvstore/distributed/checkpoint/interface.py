@@ -1,0 +1,139 @@
+"""`DistCheckpoints`: `store.checkpoints` of a distributed store. It connects the store to the rest of this package."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from kvstore.checkpoint.consensus import Exchange, agreement_exchange
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.interface import Checkpoints
+from kvstore.checkpoint.layouts import source_of
+from kvstore.checkpoint.periodic import latest_worker_state, resumed, short_name
+from kvstore.checkpoint.registry import Entry
+from kvstore.config import Config
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.checkpoint.load import Loader
+from kvstore.distributed.checkpoint.periodic import PeriodicWriter
+from kvstore.distributed.checkpoint.resume import Resumption
+from kvstore.distributed.checkpoint.save import Saver
+from kvstore.distributed.checkpoint.worker_state import WorkerState
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.settings import JobSettings
+from kvstore.distributed.worker import WorkerMachine
+from kvstore.errors import NotSupportedError, PeerLeftError, PeerLostError
+from kvstore.machines.machine import server_address
+from kvstore.terms import Key, Role
+from kvstore.values.dtypes import NDArray
+
+
+class DistCheckpoints(Checkpoints):
+    """The store holds its lock when it calls `before_push`, `save`, `save_optimizer`, `load` and `resumption`."""
+
+    def __init__(
+        self,
+        config: Config,
+        machine: WorkerMachine,
+        calls: Calls,
+        settings: JobSettings,
+        keys: Mapping[Key, DistKey],
+        locked: Callable[[], contextlib.AbstractContextManager[None]],
+        sync: bool,
+    ) -> None:
+        """`locked` takes the store's lock. Without `sync`, there are no common rounds and no periodic checkpoints."""
+        super().__init__()
+        self._config, self._member, self._locked = config, machine.member, locked
+        self._calls, self._settings, self._keys = calls, settings, keys
+        self.periodic = bool(config.snapshot_dir)
+        self.round_offset = 0
+        """The rounds of the training before this job."""
+        self.resumption: Resumption | None = None
+        replacement = self._member.life > 0
+        if config.resume:
+            checkpoint, self.user_state = resumed(config.resume)
+            self.round_offset = checkpoint.round
+            if not replacement:
+                self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint))
+        if replacement:
+            self.user_state = settings.status(server_address(0)).user_state
+        self._writer = PeriodicWriter(self._worker(), config, machine, self.round_offset, self.periodic and sync)
+
+    @property
+    def periodic_due(self) -> bool:
+        return self._writer.due
+
+    @property
+    def workers_replaceable(self) -> bool:
+        return self._member.min_workers > 0
+
+    def register(self, name: str, entry: Entry) -> NDArray | None:
+        state = super().register(name, entry)
+        if entry.serialize_periodic is not None:
+            self._writer.include(entry)
+        if self.resumption is not None and state is None and entry.restore is not None and not entry.replicated:
+            self.resumption.restorer.warn_of_own_file()
+        return state
+
+    def agreement(self, topic: str, context: str) -> Exchange:
+        def agree(text: str) -> None:
+            with self._locked():
+                self._settings.agree(topic, text)
+
+        return agreement_exchange(agree, context)
+
+    def save_servers(self, path: Path) -> Checkpoint:
+        with self._locked():
+            self._calls.flush()
+            return Saver(self._worker()).save_servers(path)
+
+    def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        if not self._writer.enabled:
+            return None
+        return latest_worker_state(Path(self._config.snapshot_dir), short_name(self._member.job), ranks)
+
+    def before_push(self, pushed: Sequence[DistKey]) -> None:
+        if self.resumption is not None:
+            self.resumption.before_push(pushed)
+        self._writer.before_push(pushed, dict(self.user_state))
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        self._barrier()
+        Saver(self._worker()).save(Path(path), dict(self.user_state))
+        self._barrier()
+
+    def save_optimizer(self, path: str | os.PathLike[str], dump_optimizer: bool) -> None:
+        self._barrier()
+        Saver(self._worker()).save_optimizer(os.fspath(path), dump_optimizer)
+        self._barrier()
+
+    def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
+        self._barrier()
+        return Loader(self._worker(), path, values).load()
+
+    def _worker(self) -> WorkerState:
+        member, count = self._member, self._config.num_workers
+        gone = {rank for role, rank in dict(member.gone) if role is Role.WORKER} | member.ever_lost
+        live = tuple(rank for rank in range(count) if rank not in gone)
+        return WorkerState(self._calls, self._settings, self._keys, self.registry, member.rank or 0, count, live)
+
+    def _barrier(self) -> None:
+        """Wait until no rank changes anything. After a worker has gone, the remaining state can still be saved."""
+        if self._member.life > 0:
+            raise NotSupportedError(
+                f"rank {self._member.rank} is a replacement worker, and cannot take part in save or load: launch the "
+                "job with --checkpoint-dir instead", rank=self._member.rank,
+            )  # fmt: skip
+        for process in list(self._member.gone.values()):
+            if process.lost and process.role != Role.WORKER:
+                name = f"server {process.rank}" if process.role == Role.SERVER else "the scheduler"
+                raise PeerLostError(
+                    f"cannot save: {name} was lost, and with it the values and optimizer state on the servers. This "
+                    "worker's own arrays still hold the values that it last pulled: save those, for example with "
+                    "numpy.savez or torch.save",
+                    role=process.role.value, rank=process.rank, age=process.age,
+                )  # fmt: skip
+        self._calls.flush()
+        with contextlib.suppress(PeerLostError, PeerLeftError):
+            self._settings.barrier()

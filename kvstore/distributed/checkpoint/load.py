@@ -1,0 +1,148 @@
+"""`kv.load` and `load_optimizer_states` in a distributed job: restores a checkpoint of either layout at once.
+
+All ranks first read and validate, so that either all of them load the checkpoint or none does. The lowest live rank
+reads the servers' state. The others read its header, which says what their own files must hold.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from functools import cached_property
+
+from kvstore.checkpoint.consensus import run_on_all_ranks
+from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_header
+from kvstore.checkpoint.layouts import SavedFile, find_checkpoint
+from kvstore.checkpoint.state import load_state, own_optimizers
+from kvstore.compression.encoder import KeyEncoder
+from kvstore.distributed.checkpoint.restore import Restorer, extents
+from kvstore.distributed.checkpoint.server_state import KeyState
+from kvstore.distributed.checkpoint.worker_state import WORKERS, WorkerState, has_increments, is_increment_state
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.rows.key import RowKey
+from kvstore.distributed.rows.state import own_optimizer
+from kvstore.errors import CheckpointError
+from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
+from kvstore.terms import Key
+from kvstore.values.progress import check_user_state
+from kvstore.values.state import CODEC
+
+
+class Loader:
+    """One rank's part in one load. Without `values`, only the optimizer's state is loaded."""
+
+    def __init__(self, worker: WorkerState, path: str | os.PathLike[str], values: bool) -> None:
+        self._worker, self._path, self._values = worker, path, values
+        self._header = Checkpoint()
+        self._encoders: dict[Key, KeyEncoder] = {}
+        self._servers = Checkpoint()
+        """The servers' state, on the leader."""
+        self._optimizer: OptimizerSpec | None = None
+        """The optimizer that the leader installs with that state."""
+
+    @cached_property
+    def _restorer(self) -> Restorer:
+        path = self._path
+        return Restorer(self._worker, path if isinstance(path, SavedFile) else find_checkpoint(os.fspath(path)))
+
+    def load(self) -> Checkpoint:
+        """Return the checkpoint's header, with this rank's registered state.
+
+        Raises:
+            CheckpointError: a file cannot be read or does not fit, here or on another rank; nothing is changed. Or
+                writing to the servers failed on another rank; the message says which.
+            ConfigError: the file holds no optimizer, only its state, and none is set.
+        """
+        worker, name = self._worker, os.fspath(self._path)
+        unchanged = f"{name} was not loaded, and nothing was changed"
+        partial = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
+        run_on_all_ranks(self._read, worker.agreement("load", unchanged))
+        if self._values:
+            with ExitStack() as stack:
+                restoring = worker.registry.restoring(self._header, str(self._restorer.source))
+                run_on_all_ranks(lambda: stack.enter_context(restoring), worker.agreement("state loaded", unchanged))
+        run_on_all_ranks(self._write_servers, worker.agreement("loaded", partial))
+        for key, encoder in self._encoders.items():
+            worker.keys[key].encoder = encoder
+        if self._values and worker.leads:
+            self._restorer.warn_of_absent_ranks()
+        worker.settings.learn_optimizer()
+        worker.settings.with_own_optimizer.update(filter(self._header.has_own_optimizer, self._header.tables))
+        return self._header
+
+    def _read(self) -> str:
+        """Read and validate. Return what identifies the checkpoint, so that the ranks can compare it."""
+        source = self._restorer.source
+        if self._worker.leads:
+            self._read_servers()
+        optimizer_file = isinstance(source, SavedFile) and not self._values
+        self._header = header = read_header(os.fspath(self._path)) if optimizer_file else source.header()
+        if self._values:
+            check_user_state(header.extra.get(USER_STATE, {}))
+            self._read_own()
+        return f"the file with digest {header.digest}" if header.digest else f"round {source.round}"
+
+    def _read_servers(self) -> None:
+        keys, source = self._worker.keys.values(), self._restorer.source
+        spec = self._worker.settings.optimizer()
+        installed = None if spec is None else create_optimizer(spec)
+        specs = {key.key: own_optimizer(self._worker.calls, key) for key in keys if isinstance(key, RowKey)}
+        tables = {key: None if own is None else create_optimizer(own) for key, own in specs.items()}
+        self._servers, optimizer = load_state(source, extents(keys), installed, values=self._values, tables=tables)
+        if self._servers.optimizer is None or optimizer is None:
+            return
+        sharded = [key.key for key in keys if not key.on_one_server and len(key.chunks) > 1]
+        if optimizer.whole and sharded:
+            raise CheckpointError(
+                f"{source}: its optimizer {optimizer.spec.name!r} requires whole arrays, but key {sharded[0]!r} is "
+                "sharded across servers: call set_optimizer before init", path=str(source), key=sharded[0],
+            )  # fmt: skip
+        self._optimizer = optimizer.spec
+
+    def _read_own(self) -> None:
+        """Read this rank's file, and put its codec state into new encoders."""
+        worker, restorer, source = self._worker, self._restorer, self._restorer.source
+        restorer.read_own(required=isinstance(source, SavedFile))
+        if source.ranks():  # otherwise no worker had state of its own
+            restorer.warn_of_own_file()
+        if unknown := [name for name in restorer.own.arrays if name not in worker.keys]:
+            file = str(source.worker_file(worker.rank))
+            text = f"{file}: it has state for key {unknown[0]!r}, which is not in this store: call init first"
+            raise CheckpointError(text, path=file, key=unknown[0])
+        rounds = self._header.rounds | restorer.own.rounds
+        for key in worker.keys.values():
+            if has_increments(self._header.arrays.get(key.key, ())):
+                self._check_increments(key.key)
+            encoder = self._encoders[key.key] = restorer.restore_encoder(key.new_encoder(), increments=True)
+            # The round offset must be equal on all ranks, so it changes only if they all load.
+            encoder.earlier = rounds.get(key.key, 0) - key.round if worker.all_live else key.encoder.earlier
+        self._header.registered |= restorer.own.registered
+
+    def _check_increments(self, key: Key) -> None:
+        """A sum of increments needs the codec's state of every rank that it came from."""
+        path, workers = str(self._restorer.source), self._header.extra.get(WORKERS)
+        if workers != self._worker.num_workers:
+            raise CheckpointError(
+                f"{path} contains sums of increments from {workers} workers, but this job has "
+                f"{self._worker.num_workers}: load it with the same number of workers", path=path, key=key,
+            )  # fmt: skip
+        if not any(is_increment_state(name.removeprefix(CODEC)) for name in self._restorer.own.arrays.get(key, ())):
+            raise CheckpointError(
+                f"{path} contains the servers' sum of increments for key {key!r}, but there is no codec state in "
+                f"{path}.rank{self._worker.rank}: keep the PATH.rankN files together", path=path, key=key,
+            )  # fmt: skip
+
+    def _write_servers(self) -> None:
+        if not self._worker.leads:
+            return
+        saved, keys = self._servers, self._worker.keys.values()
+        if self._optimizer is not None:
+            self._worker.settings.restore_optimizer(self._optimizer)
+        for table, own in own_optimizers(os.fspath(self._path), saved).items():
+            self._worker.settings.restore_optimizer(own.spec, table)
+
+        def state(key: DistKey) -> KeyState:
+            round_offset = self._encoders.get(key.key, key.encoder).earlier
+            return KeyState(key, saved.arrays.get(key.key, {}), saved.steps.get(key.key, 0), round_offset)
+
+        self._restorer.write_keys(keys, (found for found in map(state, keys) if found.arrays or not self._values))

@@ -1,0 +1,78 @@
+"""`Restorer`: the steps that restore a checkpoint in a distributed job.
+
+`load.py` runs them at once for all keys. `resume.py` runs them for each key as the script creates it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.layouts import Source
+from kvstore.checkpoint.state import Extent, check_states, filled_encoder
+from kvstore.compression.encoder import KeyEncoder
+from kvstore.distributed.checkpoint.server_state import KeyState, write_states
+from kvstore.distributed.checkpoint.worker_state import WorkerState, is_increment_state
+from kvstore.distributed.key import DistKey
+from kvstore.errors import CheckpointError
+from kvstore.optimizer.spec import Optimizer
+from kvstore.terms import Key
+from kvstore.values.state import CODEC
+
+log = logging.getLogger("kvstore")
+
+
+class Restorer:
+    """Restores one checkpoint on one rank. Its methods raise CheckpointError."""
+
+    def __init__(self, worker: WorkerState, source: Source) -> None:
+        self.source = source
+        self.own = Checkpoint()
+        """This rank's file, after `read_own`. `restore_encoder` takes the keys out of it."""
+        self.own_file_problem = ""
+        """Why that file could not be read, until `warn_of_own_file` has logged it."""
+        self._worker = worker
+
+    def read_own(self, required: bool) -> None:
+        """Read this rank's file. Unless it is `required`, an error is left to `warn_of_own_file`."""
+        try:
+            self.own = self.source.read_worker(self._worker.rank)
+        except CheckpointError as error:
+            if required:
+                raise
+            self.own_file_problem = str(error)
+
+    def warn_of_own_file(self) -> None:
+        if self.own_file_problem:
+            text = "rank %d is resuming without its local state (residuals, buffers, local optimizer state): %s"
+            log.warning(text, self._worker.rank, self.own_file_problem)
+            self.own_file_problem = ""
+
+    def warn_of_absent_ranks(self) -> None:
+        for rank in sorted(self.source.ranks() - set(range(self._worker.num_workers))):
+            log.warning(
+                "%s is not loaded, because this job has no rank %s: that worker's local state and residuals are lost. "
+                "To keep them, use the same number of workers that saved", self.source.worker_file(rank), rank,
+            )  # fmt: skip
+
+    def restore_encoder(self, encoder: KeyEncoder, increments: bool) -> KeyEncoder:
+        """Give an encoder this rank's residual and codec state; for `increments` see `codec_state`."""
+        saved = {name.removeprefix(CODEC): array for name, array in self.own.arrays.pop(encoder.key, {}).items()}
+        arrays = {name: array for name, array in saved.items() if increments or not is_increment_state(name)}
+        return filled_encoder(str(self.source.worker_file(self._worker.rank)), encoder, arrays)
+
+    def check_optimizer_state(
+        self, saved: Checkpoint, keys: Iterable[DistKey], optimizer: Optimizer[Any] | None
+    ) -> None:
+        check_states(str(self.source), saved, extents(keys), optimizer)
+
+    def write_keys(self, keys: Collection[DistKey], states: Iterable[KeyState]) -> None:
+        """Send values and optimizer state to the servers."""
+        with self._worker.calls.showing("restoring keys", sum(key.nbytes for key in keys)):
+            write_states(self._worker.calls, list(keys), states)
+
+
+def extents(keys: Iterable[DistKey]) -> dict[Key, Extent]:
+    return {key.key: (key.template.shape, key.dtype) for key in keys}

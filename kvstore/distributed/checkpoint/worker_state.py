@@ -1,0 +1,80 @@
+"""What the checkpoint code needs to know of one worker, and the codec state that this worker saves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from kvstore.checkpoint.consensus import Exchange, agreement_exchange
+from kvstore.checkpoint.registry import Registry
+from kvstore.compression.registry import codec_named
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.settings import JobSettings
+from kvstore.errors import KVStoreError
+from kvstore.terms import Key
+from kvstore.values.arrays import encoder_state
+from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
+
+WORKERS = "workers"
+"""In `Checkpoint.extra`, where the file holds sums of increments: how many workers they came from."""
+
+
+@dataclass(frozen=True)
+class WorkerState:
+    """One worker's keys, registry and connections. `live` has the ranks that take part in a save or load."""
+
+    calls: Calls
+    settings: JobSettings
+    keys: Mapping[Key, DistKey]
+    registry: Registry
+    rank: int
+    num_workers: int
+    live: tuple[int, ...]
+
+    @property
+    def leads(self) -> bool:
+        """Whether this is the lowest live rank, which writes and reads the servers' state."""
+        return self.rank == min(self.live)
+
+    @property
+    def all_live(self) -> bool:
+        return len(self.live) == self.num_workers
+
+    def agreement(self, topic: str, context: str) -> Exchange:
+        return agreement_exchange(lambda text: self.settings.agree(topic, text), context)
+
+    def rounds(self) -> dict[Key, int]:
+        return {key.key: key.rounds_in_all for key in self.keys.values()}
+
+    def codec_states(self, increments: bool) -> dict[Key, Arrays]:
+        """Return `codec_state` of each key that has any."""
+        return {key.key: arrays for key in self.keys.values() if (arrays := codec_state(key, increments))}
+
+
+def codec_state(key: DistKey, increments: bool) -> Arrays:
+    """Return the key's residual and codec state; that of a codec which sends increments only with `increments`.
+
+    Such a codec (ef21) pushes the change of a gradient, and the servers keep the sum of these. That sum is valid only
+    together with the codec's state on every rank, so a checkpoint has both or neither.
+    """
+    return {
+        name if name == RESIDUAL else CODEC + name: array
+        for name, array in encoder_state(key.encoder).items()
+        if increments or not is_increment_state(name)
+    }
+
+
+def is_increment_state(name: str) -> bool:
+    """Whether this array of `KeyEncoder.state` belongs to a codec that sends increments."""
+    if not name.startswith("state/"):
+        return False
+    try:
+        return codec_named(name.split("/")[1]).accumulates
+    except KVStoreError:
+        return False
+
+
+def has_increments(names: Iterable[str]) -> bool:
+    """Whether these arrays of a key include the servers' sum of increments."""
+    return any(name.startswith(SERVER_INCREMENTS) for name in names)

@@ -1,1 +1,0 @@
-"""A server's side of checkpoints: `state` serves `save` and `load`, `snapshot` writes periodic checkpoints."""
