@@ -168,6 +168,10 @@ class NamedTensors:
         others = {name: tensor for name, tensor in self._others.items() if name in saved}
         for name, whole in {**self._tensors(), **others}.items():
             tensor = as_stored(whole)
+            is_buffer = type(whole) is torch.Tensor and not whole.requires_grad
+            is_placeholder = min(whole.numel(), saved[name].numel()) <= 1  # as in quantization observers
+            if is_buffer and is_placeholder and tensor.shape == whole.shape != saved[name].shape:
+                tensor = whole.resize_(saved[name].shape)
             if saved[name].shape != tensor.shape:
                 raise ValueError(f"{name!r} had shape {tuple(saved[name].shape)}, but now has {tuple(tensor.shape)}")
             tensor.copy_(saved[name])
