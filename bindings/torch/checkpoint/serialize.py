@@ -27,7 +27,7 @@ from kvstore.bindings.torch.parameters import (
     is_sharded,
 )
 from kvstore.checkpoint.format import replaced, safetensors_frames
-from kvstore.errors import ArrayError, CheckpointError
+from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
@@ -175,7 +175,7 @@ class _Encoder:
         name = f"{place}#{len(self.tensors)}" if place in self.tensors else place  # keys 3 and "3" have one place
         try:
             self.tensors[name] = host_view(array, place)
-        except ArrayError as error:
+        except KVStoreError as error:
             raise CheckpointError(f"the state contains an array that cannot be saved: {error}") from error
         return name
 

@@ -23,7 +23,7 @@ from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.worker import WorkerMachine
-from kvstore.errors import NotSupportedError, PeerLeftError, PeerLostError
+from kvstore.errors import NotSupportedError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.machines.machine import server_address
 from kvstore.terms import Key, Role
 from kvstore.values.dtypes import NDArray
@@ -135,5 +135,8 @@ class DistCheckpoints(Checkpoints):
                     role=process.role.value, rank=process.rank, age=process.age,
                 )  # fmt: skip
         self._calls.flush()
-        with contextlib.suppress(PeerLostError, PeerLeftError):
-            self._settings.barrier()
+        try:
+            with contextlib.suppress(PeerLostError, PeerLeftError):
+                self._settings.barrier()
+        except OperationTimeoutError as error:
+            raise OperationTimeoutError(f"{error}. Every rank must call save and load", **error.facts) from None

@@ -211,4 +211,4 @@ def _logging_failure(number: int, action: Callable[[], object]) -> None:
     try:
         action()
     except KVStoreError as error:
-        log.warning("this worker's state is omitted from the checkpoint of round %d: %s", number, error)
+        log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

@@ -130,9 +130,10 @@ class Saver:
             _remove(saved.worker_file(rank))
 
     def _warn_of_missing_ranks(self, saved: SavedFile) -> None:
-        """If this rank has state of its own, the others had some too."""
+        """Warn unless no rank seems to have state of its own, so that the checkpoint is complete."""
         present = saved.ranks()
-        if present and (missing := sorted(set(range(self._worker.num_workers)) - present)):
+        missing = sorted(set(range(self._worker.num_workers)) - present - {self._worker.rank})
+        if missing and (present or self._worker.codec_states(increments=True)):
             log.warning(
                 "%s is incomplete: it has the weights, but not the residuals and local state of ranks %s, because a "
                 "worker had left or was lost. For an exact resume, call save on every rank", saved, missing,

@@ -1,0 +1,78 @@
+"""`save` never writes an incomplete checkpoint silently."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import kvstore
+from kvstore.checkpoint.registry import Entry
+from kvstore.errors import CheckpointError, OperationTimeoutError
+
+
+def train(kv, codec="2bit"):
+    kv.set_optimizer("sgd", learning_rate=0.1)
+    kv.init("w", np.zeros(100, np.float32))
+    kv.set_gradient_compression(codec)
+    return kv.pushpull("w", np.linspace(0, 1 + kv.rank, 100, dtype=np.float32))
+
+
+def files_in(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+@pytest.mark.parametrize(("workers", "failing", "replicated"), [(0, 0, False), (2, 0, True), (2, 1, False)])
+def test_state_that_cannot_be_serialized_fails_the_save_on_all_ranks(make_job, tmp_path, workers, failing, replicated):
+    def work(kv):
+        def serialize():
+            if kv.round == 2 and kv.rank == failing:
+                raise CheckpointError("it contains a socket")
+            return np.arange(3, dtype=np.uint8)
+
+        entry = Entry("the loader", replicated, serialize)
+        kv.checkpoints.register("kept state 0", entry)
+        train(kv)
+        kv.save(tmp_path / "saved")
+        before = files_in(tmp_path)
+        kv.pushpull("w", np.ones(100, np.float32))
+        with pytest.raises(CheckpointError, match="the state of the loader cannot be saved: it contains a socket"):
+            kv.save(tmp_path / "saved")
+        kv.barrier()
+        assert files_in(tmp_path) == before
+
+    make_job(workers).parallel(work) if workers else work(kvstore.create("device"))
+
+
+@pytest.mark.parametrize("codec", ["2bit", "ef21"])
+@pytest.mark.parametrize("barriers", [0, 1])
+def test_a_save_on_rank_0_alone_warns_and_can_be_loaded(make_job, tmp_path, caplog, codec, barriers):
+    """With a barrier, rank 1 leaves only after the save has begun."""
+
+    def work(kv):
+        weights = train(kv, codec)
+        if kv.rank == 0:
+            kv.save(tmp_path / "saved")
+        else:
+            for _ in range(barriers):
+                kv.barrier()
+            kv.close()
+        return weights
+
+    def load(kv):
+        train(kv, codec)
+        kv.load(tmp_path / "saved")
+        return kv.pull("w")
+
+    saved, _ = make_job(2).parallel(work)
+    assert "saved is incomplete" in caplog.text and "ranks [1]" in caplog.text
+    for loaded in make_job(2).parallel(load):
+        np.testing.assert_array_equal(loaded, saved)
+
+
+@pytest.mark.parametrize("call", ["save", "save_optimizer_states", "load"])
+def test_a_call_that_the_other_ranks_do_not_make_says_so(make_job, tmp_path, call):
+    job = make_job(2, timeout=0.5)
+    job.parallel(train)
+    with pytest.raises(OperationTimeoutError, match="Every rank must call save and load"):
+        getattr(job.stores[0], call)(tmp_path / "saved")
+    assert not files_in(tmp_path)
