@@ -1,5 +1,6 @@
 """Runs a program as the ranks of a process group, with the variables that torchrun sets but without its agent."""
 
+import contextlib
 import os
 import socket
 import subprocess
@@ -25,13 +26,16 @@ def run_ranks(command, folder, ranks=2, timeout=240):
                 options = {"env": os.environ | variables, "stdout": output, "stderr": subprocess.STDOUT}
                 processes.append(subprocess.Popen([*map(str, command)], **options))
         deadline = time.monotonic() + timeout
-        codes = [process.wait(max(deadline - time.monotonic(), 0)) for process in processes]
-    except subprocess.TimeoutExpired:
-        codes = "timeout"
+        while (running := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:
+            if any(process.returncode for process in processes):  # the others may wait for it in vain
+                deadline = min(deadline, time.monotonic() + 10)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                running[0].wait(1)
+        codes = [process.returncode for process in processes]
     finally:
         for process in processes:
             process.terminate()
             process.wait()
     outputs = [log.read_text() for log in logs]
-    assert codes == [0] * ranks, "\n".join(outputs)
+    assert codes == [0] * ranks, "\n".join([f"exit codes {codes}", *outputs])
     return outputs

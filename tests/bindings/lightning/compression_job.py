@@ -14,7 +14,7 @@ def with_error_feedback():
     return CompressionCallback({"type": "topk", "ratio": 0.1})
 
 
-def check_traffic_and_metrics():
+def check_it_sends_less_and_logs_it():
     plain = fit(net=Net(1024), max_epochs=2)
     run = fit(CompressionCallback(), net=Net(1024), max_epochs=2, logger=(logger := Recorder()), log_every_n_steps=4)
     check_one_trained_model(run)
@@ -27,14 +27,14 @@ def check_traffic_and_metrics():
     assert all(0 < row["gradkv/communication_fraction"] < 1 for row in logger.rows)
 
 
-def check_exempt():
+def check_exempt_parameters_are_sent_uncompressed():
     run = fit(CompressionCallback(exempt=["backbone.*", "head.*"]), max_steps=3)
     torch.testing.assert_close(run.weights, fit(max_steps=3).weights, atol=1e-6, rtol=0)
     with pytest.raises(ParameterError, match="such as 'head"):
         fit(CompressionCallback(exempt="head.weights"), max_steps=1)
 
 
-def check_resuming():
+def check_resuming_is_exact():
     life_cycles.resumes_exactly(CompressionCallback, "auto", [3], max_epochs=2)
     whole = life_cycles.resumes_exactly(with_error_feedback, "topk", [1, 5, 7], max_epochs=2)
     with warns("written with the codec 'topk'"):
@@ -43,33 +43,36 @@ def check_resuming():
     assert not torch.equal(switched.weights, whole.weights)
 
 
-def check_format_version_1():
+def check_a_stored_checkpoint_of_version_1_resumes():
     life_cycles.stored_checkpoint(with_error_feedback, "compression_v1.ckpt")
 
 
-def check_optimizers_and_precision():
+def check_resuming_is_exact_with_other_optimizers_and_precisions():
     life_cycles.optimizers_and_precision(with_error_feedback)
     life_cycles.grad_scaler(with_error_feedback)
 
 
-def check_models():
+def check_unusual_models_end_equal_on_all_ranks():
     life_cycles.models(CompressionCallback)
     with warns("'backbone.0.weight' was frozen when Lightning wrapped the model"):
         fit(CompressionCallback(), pl.callbacks.BackboneFinetuning(1), max_epochs=2, batches=2)
 
 
-def check_stages_and_refusals():
+def check_other_stages_leave_training_unchanged():
     life_cycles.other_stages(with_error_feedback)
+
+
+def check_what_cannot_work_is_refused():
     life_cycles.refusals(CompressionCallback)
 
 
-def check_other_callbacks():
+def check_the_tuner_and_weight_averaging_work():
     life_cycles.tuner(with_error_feedback)
     life_cycles.weight_averaging(CompressionCallback)
     life_cycles.weights_only(CompressionCallback)
 
 
-def check_exception():
+def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
     life_cycles.exception_on_one_rank(with_error_feedback, "resumes without its error feedback")
 
 

@@ -13,6 +13,8 @@ import torch.distributed as dist
 from torch import nn
 from wire import tcp_bytes
 
+from tests.bindings.frameworks.scenarios import run_scenarios
+
 FOLDER = Path(sys.argv[1])
 
 
@@ -145,12 +147,8 @@ def warns(text):
 
 
 def run_checks(namespace):
-    """Run the functions `check_*` of a program, or those whose names contain its further arguments."""
+    """Run the scenarios without Lightning's own messages."""
     warnings.simplefilter("ignore")
     for name in ("lightning.pytorch", "lightning.fabric"):
         logging.getLogger(name).setLevel(logging.ERROR)
-    for name, check in namespace.items():
-        own = name.startswith("check_") and check.__module__ == "__main__"
-        if own and any(part in name for part in sys.argv[2:] or [""]):
-            check()
-            print("passed:", name, flush=True)  # noqa: T201
+    run_scenarios(namespace)

@@ -195,7 +195,8 @@ def refusals(make):
         fit(make(), max_steps=1, strategy=DDPStrategy(ddp_comm_hook=codec_hook()))
     with pytest.raises(NotSupportedError, match=r"ModelParallelStrategy: use Trainer\(strategy='ddp'"):
         fit(make(), net=BuiltLate(), max_steps=1, strategy=ModelParallelStrategy())
-    checkpoint = torch.load(FOLDER / "after.ckpt", weights_only=True)
+    fit(make(), max_steps=1).trainer.save_checkpoint(FOLDER / "current.ckpt")
+    checkpoint = torch.load(FOLDER / "current.ckpt", weights_only=True)
     checkpoint["callbacks"][make().state_key]["version"] = 2
     torch.save(checkpoint, path := FOLDER / f"future{dist.get_rank()}.ckpt")
     with pytest.raises(CheckpointError, match="version 2"):

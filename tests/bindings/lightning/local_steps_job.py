@@ -43,7 +43,7 @@ def synchronized(run):
     return [number for number, weights in enumerate(run.watcher.weights, 1) if same_on_all_ranks(weights)]
 
 
-def check_rounds():
+def check_rounds_follow_optimizer_steps():
     run = fit(make(), max_epochs=2)
     assert synchronized(run) == [3, 6, 9, 10]
     assert run.watcher.collectives[2] == run.watcher.collectives[3] == run.watcher.collectives[4]
@@ -61,7 +61,7 @@ def check_the_default_merge_is_spectral():
     assert not torch.allclose(default, mean)
 
 
-def check_traffic_and_metrics():
+def check_it_sends_less_and_logs_it():
     plain = fit(net=Net(1024), max_epochs=2)
     callback = LocalStepsCallback(3, outer_merge="mean")  # the target has rank one, which the spectral merge slows down
     run = fit(callback, net=Net(1024), max_epochs=2, logger=(logger := Recorder()), log_every_n_steps=2)
@@ -74,7 +74,7 @@ def check_traffic_and_metrics():
     assert all(row["gradkv/communication_seconds"] > 0 for row in logger.rows if row["gradkv/sent_bytes"])
 
 
-def check_resuming():
+def check_resuming_is_exact():
     life_cycles.resumes_exactly(make, "steps", [1, 3, 5, 7], max_epochs=2)
     life_cycles.resumes_exactly(make, "norm", [4], lambda: Net(norm=True), max_epochs=2)
     life_cycles.resumes_exactly(make, "closure", [2], life_cycles.WithClosure, max_steps=4)
@@ -104,12 +104,12 @@ def check_resuming_restores_each_replicas_schedule():
     assert not same_on_all_ranks(torch.tensor(schedules[5]))
 
 
-def check_format_version_1():
+def check_a_stored_checkpoint_of_version_1_resumes():
     settings = {"compression_params": None, "outer_lr": 0.7, "outer_momentum": 0.9}
     life_cycles.stored_checkpoint(lambda: LocalStepsCallback(3, **settings), "local_steps_v1.ckpt")
 
 
-def check_endings():
+def check_every_ending_leaves_one_model():
     """However training ends between rounds, all ranks and the last checkpoint have one model."""
 
     class Stops(Net):
@@ -146,12 +146,12 @@ def check_endings():
             assert torch.equal(run.net.validated, run.weights), number
 
 
-def check_optimizers_and_precision():
+def check_resuming_is_exact_with_other_optimizers_and_precisions():
     life_cycles.optimizers_and_precision(make)
     life_cycles.grad_scaler(make)
 
 
-def check_models():
+def check_unusual_models_end_equal_on_all_ranks():
     life_cycles.models(make)
     with warns(None):
         run = fit(make(), pl.callbacks.BackboneFinetuning(1), saver("tuned", save_top_k=-1), max_epochs=3, batches=2)
@@ -164,31 +164,40 @@ def check_models():
         check_one_trained_model(resumed)
 
 
-def check_stages_and_refusals():
+def check_other_stages_leave_training_unchanged():
+    life_cycles.other_stages(uncompressed)
+
+
+def check_what_cannot_work_is_refused():
     class Sharded(Net):
         def configure_optimizers(self):
             return ZeroRedundancyOptimizer(self.parameters(), torch.optim.Adam)
 
-    life_cycles.other_stages(uncompressed)
     life_cycles.refusals(make)
     with pytest.raises(NotSupportedError, match="ZeroRedundancyOptimizer"):
         fit(make(), net=Sharded(), max_steps=1)
     with pytest.raises(ConfigError, match="sync_batchnorm"):
         fit(make(), max_steps=1, sync_batchnorm=True)
+
+
+def check_an_earlier_trainer_still_saves_its_model():
     earlier = fit(make(), max_steps=1)
     assert synchronized(fit(LocalStepsCallback(2), net=Net(32), max_steps=4)) == [2, 4]
     earlier.trainer.save_checkpoint(FOLDER / "earlier.ckpt")
     assert torch.equal(saved_weights(FOLDER / "earlier.ckpt"), earlier.weights)
+
+
+def check_a_broadcast_in_every_step_is_reported():
     with warns("with max_time"):
         fit(make(), max_steps=1, max_time=timedelta(hours=1))
 
 
-def check_other_callbacks():
+def check_the_tuner_and_weight_averaging_work():
     life_cycles.tuner(uncompressed)
     life_cycles.weight_averaging(make)
 
 
-def check_slurm_signal():
+def check_slurms_signal_saves_without_a_collective():
     """The handler interrupts the ranks at different steps, so it must save without a collective of ours."""
 
     class Signal(pl.Callback):
@@ -216,7 +225,7 @@ def check_exit_on_sigterm_does_not_outwait_the_others():
     assert not TRAINING_UNFINISHED.is_set()
 
 
-def check_exception():
+def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
     life_cycles.exception_on_one_rank(make, "all replicas resume from rank 0's model")
 
 

@@ -1,6 +1,6 @@
 """Checks with the package `pytorch_lightning`, in one process that Lightning may fork. The argument is a folder."""
 
-import sys
+import os
 from unittest import mock
 
 import pytest
@@ -37,7 +37,7 @@ def fit(callback, **options):
     return weights(net)
 
 
-def check_one_device():
+def check_one_device_trains_unchanged_with_a_warning():
     plain = fit(None, devices=1)
     for callback in (CompressionCallback(), LocalStepsCallback(2)):
         with warns("training runs in a single process"):
@@ -46,7 +46,7 @@ def check_one_device():
             fit(callback, devices=1)
 
 
-def check_forked_ranks():
+def check_forked_ranks_end_with_one_model():
     found = [fit(None, devices=2, strategy=STRATEGY)]
     for callback in (CompressionCallback(), LocalStepsCallback(2, outer_merge="mean")):
         trained = fit(callback, devices=2, strategy=STRATEGY)
@@ -56,7 +56,7 @@ def check_forked_ranks():
         found.append(trained)
 
 
-STRATEGY = "ddp_spawn" if "spawn" in sys.argv else "ddp_fork"
+STRATEGY = os.environ.get("STRATEGY", "ddp_fork")  # ddp_spawn works too, but imports everything again in each rank
 
 if __name__ == "__main__":
     run_checks(dict(globals()))

@@ -1,30 +1,36 @@
-"""The callbacks for Lightning. Each job makes many checks, because starting one costs more than they do."""
+"""The callbacks for Lightning. The scenarios are in the programs `*_job.py`."""
 
-import re
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.bindings.frameworks.ranks import run_ranks
+from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.scripts.test_examples import run
 
 pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone")
-HERE = Path(__file__).parent
+COMPRESSION, LOCAL_STEPS, ONE_PROCESS = (
+    Path(__file__).with_name(f"{name}_job.py") for name in ("compression", "local_steps", "one_process")
+)
 
 
-@pytest.mark.parametrize("name", ["compression", "local_steps"])
-def test_two_ranks(name, preloaded, tmp_path, monkeypatch):
+@pytest.fixture
+def two_ranks(preloaded, monkeypatch):
     monkeypatch.setenv("KVSTORE_TRANSPORT", "tcp")  # whose bytes the kernel counts
-    program = HERE / f"{name}_job.py"
-    for output in run_ranks([*preloaded, program, tmp_path], tmp_path, timeout=300):
-        check_all_passed(program, output)
+    return lambda arguments, folder: run_ranks([*preloaded, *arguments], folder, timeout=600)
 
 
-def test_one_process(preloaded, tmp_path):
-    program = HERE / "one_process_job.py"
-    check_all_passed(program, run(*preloaded[1:], str(program), str(tmp_path), folder=tmp_path))
+@scenarios_of(COMPRESSION)
+def test_compression(scenario, request, two_ranks):
+    assert_passes(request, COMPRESSION, two_ranks)
 
 
-def check_all_passed(program, output):
-    assert re.findall(r"passed: (\w+)", output) == re.findall(r"^def (check_\w+)", program.read_text(), re.M)
+@scenarios_of(LOCAL_STEPS)
+def test_local_steps(scenario, request, two_ranks):
+    assert_passes(request, LOCAL_STEPS, two_ranks)
+
+
+@scenarios_of(ONE_PROCESS)
+def test_pytorch_lightning(scenario, request, preloaded):
+    assert_passes(request, ONE_PROCESS, lambda arguments, folder: run(*preloaded[1:], *arguments, folder=folder), 1)

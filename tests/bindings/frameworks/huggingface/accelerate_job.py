@@ -79,7 +79,7 @@ class Training:
         return weights(self.model)
 
 
-def check_both_send_less_and_log_it():
+def check_both_methods_send_less_and_log_it():
     sent = {}
     for name, method in [("plain", None), ("auto", {"type": "auto"}), ("local", "local")]:
         training = Training(method)
@@ -93,7 +93,7 @@ def check_both_send_less_and_log_it():
     assert len(set(training.collectives[:3])) == len(set(training.collectives[4:7])) == 1, training.collectives
 
 
-def check_both_resume_from_any_step():
+def check_both_methods_resume_from_any_step():
     for method, scaler in [(TOPK, True), ("local", False), ("local", True)]:
         whole = Training(method, scaler=scaler).run(save_at=(3, 4, 7))
         for step in (3, 4, 7):
@@ -102,7 +102,7 @@ def check_both_resume_from_any_step():
             assert torch.equal(training.run(step), whole), (method, scaler, step)
 
 
-def check_checkpoints_with_automatic_names():
+def check_checkpoints_with_automatic_names_resume_exactly():
     def training():
         return Training("local", project_config=ProjectConfiguration("project", None, True, total_limit=1))
 
@@ -111,7 +111,7 @@ def check_checkpoints_with_automatic_names():
     assert resumed.local.steps == 6 and torch.equal(resumed.run(6), whole)
 
 
-def check_only_the_main_process_saves():
+def check_a_save_by_the_main_process_alone_resumes_with_a_warning():
     for number, method in enumerate([TOPK, "local"]):
         training = Training(method)
         training.run()

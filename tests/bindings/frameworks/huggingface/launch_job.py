@@ -23,7 +23,7 @@ def trained(resume=None, codec=None, **options):
     return weights(trainer.model)
 
 
-def check_resuming_between_rounds():
+def check_resuming_between_rounds_is_exact():
     whole = trained(codec={"type": "auto"}, save_steps=3)
     assert torch.equal(trained(6, {"type": "auto"}), whole)
 

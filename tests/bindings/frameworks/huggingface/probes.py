@@ -7,10 +7,11 @@ import socket
 import stat
 import struct
 import sys
-import time
 
 import torch
 import torch.distributed as dist
+
+from tests.bindings.frameworks.scenarios import run_scenarios
 
 BYTES_SENT = 200
 """The offset of `tcpi_bytes_sent` and `tcpi_bytes_retrans` in Linux's `struct tcp_info`. `tcpi_bytes_acked` lags."""
@@ -59,12 +60,8 @@ def warnings_logged():
         logging.getLogger("kvstore").removeHandler(handler)
 
 
-def run_checks(names):
-    """Run the functions called `check_...`, or those of them that the command line names, in the job's folder."""
+def run_checks(namespace):
+    """Run the scenarios in the job's folder."""
     os.environ["KVSTORE_TRANSPORT"] = "tcp"
     os.chdir(sys.argv[1])
-    for name, check in list(names.items()):
-        if name.startswith("check_") and (name in sys.argv[2:] or not sys.argv[2:]):
-            began = time.process_time()
-            check()
-            print(f"passed {name} in {time.process_time() - began:.1f} s of CPU", flush=True)  # noqa: T201
+    run_scenarios(namespace)

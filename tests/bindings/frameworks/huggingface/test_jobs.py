@@ -10,11 +10,15 @@ from pathlib import Path
 import pytest
 
 from tests.bindings.frameworks.ranks import free_port, run_ranks
+from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.docs.markdown import python_blocks
 from tests.scripts.test_examples import ROOT, run, run_program
 
 pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="pip install '.[huggingface]' in a clone")
 
+TRAINER, ACCELERATE, LAUNCH = (
+    Path(__file__).with_name(f"{name}_job.py") for name in ("trainer", "accelerate", "launch")
+)
 FINGERPRINT = """
 import hashlib
 print(f"\\nweights {hashlib.sha1(b''.join(p.detach().numpy().tobytes() for p in model.parameters())).hexdigest()}")
@@ -26,22 +30,25 @@ def programs(page):
     return [block for block in blocks if block.startswith("# ")]
 
 
-@pytest.mark.parametrize("name", ["trainer_job.py", "accelerate_job.py"])
-def test_job(name, preloaded, tmp_path):
-    program = Path(__file__).with_name(name)
-    for output in run_ranks([*preloaded, program, tmp_path], tmp_path):
-        assert re.findall(r"^passed (\w+)", output, re.M) == re.findall(r"^def (check_\w+)", program.read_text(), re.M)
+@scenarios_of(TRAINER)
+def test_trainer(scenario, request, preloaded):
+    assert_passes(request, TRAINER, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder, timeout=600))
 
 
-def test_workers_with_a_trainer_each(preloaded, tmp_path):
-    program = Path(__file__).with_name("launch_job.py")
-    output = run("-m", "kvstore.server", "launch", "-n", "2", "--", *preloaded, str(program), str(tmp_path))
-    assert output.count("passed check_") == 2 * program.read_text().count("def check_")
+@scenarios_of(ACCELERATE)
+def test_accelerate(scenario, request, preloaded):
+    assert_passes(request, ACCELERATE, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder))
+
+
+@scenarios_of(LAUNCH)
+def test_one_trainer_per_worker(scenario, request, preloaded):
+    launch = ["-m", "kvstore.server", "launch", "-n", "2", "--", *preloaded]
+    assert_passes(request, LAUNCH, lambda arguments, folder: run(*launch, *arguments))
 
 
 @pytest.mark.parametrize("number", [0, 1])
 @pytest.mark.parametrize("page", ["huggingface", "accelerate"])
-def test_page(page, number, preloaded, tmp_path, monkeypatch):
+def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, monkeypatch):
     first, code = programs(page)[number].split("\n", 1)
     assert len(programs(page)) == 2 and 2 <= code.count("  # added") <= 3
     program = tmp_path / "train.py"
