@@ -2,11 +2,11 @@
 
 | file | job |
 |---|---|
-| `compressor` | puts `codec_hook` on the DDP wrapper that a framework has made |
-| `metrics` | what the frameworks' loggers get |
-| `gather` | collects the states of all ranks for a checkpoint that rank 0 writes, and equalizes their models |
-| `reuse` | lets the training runs of a process use one job in turn |
-| `accelerated` | checks and checkpoints of both methods on an `Accelerator` |
-| `trainer_run` | extends one call of the Trainer's `train` |
-| `patches` | wraps methods of a framework's objects, and undoes that |
+| `life_cycle` | the interface that the three bindings call: start, step, finish, save, restore |
+| `compressor` | the life cycle of gradient compression |
+| `local_training` | the life cycle of local steps |
+| `replica_state` | the optimizers, schedulers and gradient scaler of a replica, as one object to save |
+| `wrappers` | looks inside DDP, `torch.compile` and sharding wrappers |
+| `metrics` | the metrics for the frameworks' loggers |
+| `patches` | checks and patches a framework's internals; each binding lists its own in `internals.py` |
 """

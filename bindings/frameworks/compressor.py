@@ -1,78 +1,80 @@
-"""`Compressor`: puts `codec_hook` on the DDP wrapper that a framework has made, or says why it cannot."""
+"""The life cycle of gradient compression: `codec_hook` on the DDP wrapper that a framework has made.
+
+In a checkpoint directory, rank R saves the hook of the Nth compressed model as `codec_hook.N.R.safetensors`: the
+serialized {'version': 1, 'hook': the hook's `state_dict`}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`.
+"""
 
 from __future__ import annotations
 
 import logging
-import sys
 import weakref
-from collections import Counter
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, TypeAlias
 
 import torch.distributed as dist
 from torch import nn
 
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.wrappers import sharding_of, uncompiled
+from kvstore.bindings.torch.checkpoint.gather import gather_states
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
-from kvstore.bindings.torch.ddp.hook import CodecHook
+from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
+from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
+from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
-from kvstore.errors import ConfigError, NotSupportedError
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 
 log = logging.getLogger("kvstore")
 
-
-def find_ddp(model: nn.Module) -> nn.parallel.DistributedDataParallel | None:
-    """Return the DDP wrapper that `model` is, or that it has compiled."""
-    model = _uncompiled(model)
-    return model if isinstance(model, nn.parallel.DistributedDataParallel) else None
+FILE_VERSION = 1
+Group: TypeAlias = dist.ProcessGroup | Callable[[], dist.ProcessGroup] | None
+"""A process group, or a function that returns one when training starts. None: that of DDP."""
 
 
-def sharding_of(model: nn.Module) -> str | None:
-    """Return 'DeepSpeed', 'FSDP1' or 'FSDP2' if one of them manages the model."""
-    if type(_uncompiled(model)).__module__.partition(".")[0] == "deepspeed":
-        return "DeepSpeed"
-    fsdp = sys.modules.get("torch.distributed.fsdp")  # slow to import, and whoever uses it has done so
-    for name, kind in (("FSDP1", "FullyShardedDataParallel"), ("FSDP2", "FSDPModule")):
-        if hasattr(fsdp, kind) and any(isinstance(module, getattr(fsdp, kind)) for module in model.modules()):
-            return name
-    return None
+class Compressor(LifeCycle):
+    """Each new DDP wrapper gets a new hook, which starts from scratch unless a checkpoint is restored."""
 
-
-class Compressor:
-    """Gradient compression for a model that a framework wraps later, and perhaps again for each training run.
-
-    It can be made, copied and loaded before there is a process group. A copy has the state, but is not attached.
-    """
-
-    def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = ()) -> None:
-        """Arguments and errors: as `codec_hook`. `attach` checks `exempt`."""
-        self._hook = CodecHook(compression_params, None, Names())  # holds a loaded state until `attach`
+    def __init__(
+        self,
+        compression_params: Compression = AUTO,
+        exempt: Patterns = (),
+        process_group: Group = None,
+        number: int = 0,
+    ) -> None:
+        """Arguments and errors: as `codec_hook`. `number` tells apart the models that share a checkpoint."""
+        self._hook = CodecHook(compression_params, None, Names())  # validates the codec; `attach` replaces it
+        if not (process_group is None or callable(process_group) or isinstance(process_group, dist.ProcessGroup)):
+            raise refused("process_group", repr(process_group), "a process group, a function that returns one, or None")
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
+        self._process_group, self._number = process_group, number
         self._ddp: weakref.ref[nn.Module] | None = None
-        self._earlier: Counter[str] = Counter()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Compressor, (self._compression_params, self._exempt, self._process_group, self._number)
+
+    def start(self, training: Training) -> bool:
+        self._device = training.device
+        return self.attach(training.model, training.remedy)
 
     def attach(self, model: nn.Module, remedy: str) -> bool:
-        """Register a hook on the DDP wrapper `model`, unless that has happened. Call it on every rank.
-
-        Returns False, with a warning, if there is only one process. Each new wrapper gets a new hook, which starts
-        from a state only if that was loaded since `detach`, or before the first `attach`.
-
-        Args:
-            model: the module that the framework calls in a training step.
-            remedy: how to make this framework use DDP; it ends the error messages.
+        """Register a hook on the DDP wrapper `model`, unless that has happened. See `start` and `Training`.
 
         Raises:
             NotSupportedError: there are several processes, but no DDP wrapper.
             ConfigError: the wrapper has another communication hook.
-            ParameterError: a pattern of `exempt` matches no parameter.
+            ParameterError: a pattern of `exempt` matches no parameter, or the process group has other ranks than DDP's.
         """
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
             return False
-        ddp, sharding = find_ddp(model), sharding_of(model)
-        if ddp is None:
+        ddp = uncompiled(model)
+        if not isinstance(ddp, nn.parallel.DistributedDataParallel):
+            sharding = sharding_of(model)
             found = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
             fsdp2 = ". To shard within each machine by FSDP2, use kvstore.bindings.torch.average_shards"
             raise NotSupportedError(
@@ -86,37 +88,98 @@ class Compressor:
                 f"DDP takes one communication hook, and this model already has {other!r}: remove that hook, or do not "
                 f"add gradient compression"
             )
-        self.detach()
-        hook = CodecHook(self._compression_params, ddp.process_group, Names(_uncompiled(ddp.module), self._exempt))
-        hook.load_state_dict(self._hook.state_dict())
+        module = uncompiled(ddp.module)  # `torch.compile` would change the parameters' names
+        hook = codec_hook(
+            self._compression_params,
+            self._group(ddp),
+            model=ddp if module is ddp.module else module,
+            exempt=self._exempt,
+        )
         ddp.register_comm_hook(None, hook)
         self._hook, self._ddp = hook, weakref.ref(ddp)
         return True
 
-    def detach(self) -> None:
-        """Drop the hook and its state, once the framework has dropped the wrapper. The counters remain."""
-        if self._ddp is not None:
-            self._earlier.update(self._hook.stats()["total"])
-            self._hook, self._ddp = CodecHook(self._compression_params, None, Names()), None
-
     def stats(self) -> dict[str, Any]:
-        """Return the counters of `CodecHook.stats`, summed over all training runs."""
-        return {"total": {name: count + self._earlier[name] for name, count in self._hook.stats()["total"].items()}}
+        return self._hook.stats()
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return this rank's state; see `CodecHook.state_dict`. It involves no other rank."""
-        return self._hook.state_dict()
+    def has_error_feedback(self) -> bool:
+        """Whether this rank has state that no other rank's can replace."""
+        return bool(self._hook.state_dict()["memory"])
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load this rank's state, before or after `attach`; see `CodecHook.load_state_dict`."""
+    def save(self, directory: Path) -> None:
+        """It involves no other rank."""
+        directory.mkdir(parents=True, exist_ok=True)
+        save_states({"version": FILE_VERSION, "hook": self._hook.state_dict()}, self._file(directory, dist.get_rank()))
+
+    def restore(self, directory: Path, steps: int, strict: bool) -> None:
+        """Rank 0's file serves a rank that has none, except for error feedback."""
+        rank = dist.get_rank()
+        files = [self._file(directory, saver, suffix) for saver in (rank, 0) for suffix in ("safetensors", "pt")]
+        path = next(filter(Path.exists, files), None)
+        if path is None:
+            log.warning("%s has no state of gradient compression, which starts from scratch", directory)
+            return
+        state = _read(path)
+        saver = state["rank"], state["world_size"]
+        if state["memory"] and saver != (rank, dist.get_world_size()):
+            log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
+            state["memory"] = {}
         self._hook.load_state_dict(state)
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Compressor, (self._compression_params, self._exempt), self.state_dict()
+    def save_dict(self, collective: bool) -> list[dict[str, Any]]:
+        """Return each rank's state, or one that serves all."""
+        own = self._hook.state_dict()
+        if own["memory"] and not collective and dist.get_rank() == 0:
+            log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
+        states = gather_states(own, self._device) if collective else [own]
+        return states if any(state["memory"] for state in states) else states[:1]
 
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        self.load_state_dict(state)
+    def restore_dict(self, state: list[dict[str, Any]] | None) -> None:
+        if state is None:
+            return
+        first, codec = state[0], self._hook.state_dict()["codec"]
+        if first["codec"] != codec:
+            problem = f"was written with the codec {first['codec']!r}, not {codec!r}"
+        elif len(state) == dist.get_world_size():
+            self._hook.load_state_dict(state[dist.get_rank()])
+            return
+        else:
+            self._hook.load_state_dict(first | {"memory": {}})
+            if not any(own["memory"] for own in state):
+                return
+            problem = f"holds the state of {len(state)} rank(s), not {dist.get_world_size()}"
+        if dist.get_rank() == 0:
+            log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
+
+    def _file(self, directory: Path, rank: int, suffix: str = "safetensors") -> Path:
+        return directory / f"codec_hook.{self._number}.{rank}.{suffix}"
+
+    def _group(self, ddp: nn.parallel.DistributedDataParallel) -> Any:
+        """Return the hook's process group. One with other ranks than DDP's would let the models diverge."""
+        if self._process_group is None:
+            return ddp.process_group
+        group = self._process_group() if callable(self._process_group) else self._process_group
+        ranks = dist.get_process_group_ranks(ddp.process_group)
+        found = dist.get_process_group_ranks(group) if isinstance(group, dist.ProcessGroup) else None
+        if found != ranks:
+            given = repr(group) if found is None else f"a group of the ranks {found}"
+            raise refused("process_group", given, f"a process group of DDP's ranks, {ranks}")
+        return group
 
 
-def _uncompiled(model: nn.Module) -> nn.Module:
-    return getattr(model, "_orig_mod", model)
+def _read(path: Path) -> dict[str, Any]:
+    """Return the hook's state in a file. Raises CheckpointError."""
+    if path.suffix == ".pt":
+        state = load_pickled(path, str(path))
+    else:
+        try:
+            saved = deserialize(path.read_bytes(), str(path))
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error}", path=str(path)) from error
+        if not isinstance(saved, dict) or saved.get("version") != FILE_VERSION:
+            text = f"{path} is not version {FILE_VERSION} of a hook's file: upgrade gradkv if a later release wrote it"
+            raise CheckpointError(text, path=str(path))
+        state = saved.get("hook")
+    if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
+        raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
+    return state

@@ -1,12 +1,33 @@
-"""`Patches`: extends methods of a framework's objects where the framework has no hook."""
+"""Checks and patches a framework's objects, where the framework has no public hook."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import operator
+import sys
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
+
+from kvstore.errors import NotSupportedError
+
+
+def require(package: str, owner: Any, *members: str) -> None:
+    """Raise NotSupportedError unless an object of this package has these members, which may be dotted paths."""
+    for member in members:
+        try:
+            operator.attrgetter(member)(owner)
+        except AttributeError:
+            raise changed(package, f"{type(owner).__name__}.{member}") from None
+
+
+def changed(package: str, member: str) -> NotSupportedError:
+    """Return the error for a version of an imported package that lacks something that a binding relies on."""
+    return NotSupportedError(
+        f"gradkv needs {member}, which is missing in {package} {sys.modules[package].__version__}: upgrade gradkv, or "
+        f"install a version of {package} that it was tested with"
+    )
 
 
 class Patches(contextlib.ExitStack):

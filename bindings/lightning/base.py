@@ -2,49 +2,45 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 import os
 import time
-import traceback
 import weakref
-from abc import abstractmethod
-from typing import Any
+from functools import partial
+from typing import Any, Generic, TypeVar
 
-from kvstore.bindings.frameworks.metrics import Counting, IntervalMetrics
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import Callback, is_instance
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 
 log = logging.getLogger("kvstore")
 
 VERSION = 1
-"""Of a callback's entry in `checkpoint['callbacks']`, which is {'version': 1, 'state': what `_save` returned}."""
+"""Of a callback's entry in `checkpoint['callbacks']`, which is {'version': 1, 'state': a result of `save_dict`}."""
 USE_DDP = "use Trainer(strategy='ddp') with several devices or nodes"
+Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 
-class CommunicationCallback(Callback):  # type: ignore[misc]
-    """The life cycle of a callback that changes how ranks communicate during `Trainer.fit`.
+class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]
+    """Translates the events of `Trainer.fit` into calls of a life cycle.
 
     It starts in `on_train_start`. By then Lightning has wrapped the model and restored its optimizers, and the Tuner,
     which runs the training loop without callbacks, has finished.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cycle: Cycle) -> None:
+        self._cycle = cycle
         self._reset()
 
-    @abstractmethod
-    def _start(self, trainer: Any) -> Counting | None:
-        """Begin a training run. Return the source of its metrics, or None if there is nobody to communicate with."""
+    def _start(self, trainer: Any, training: Training) -> bool:
+        """Begin a training run; see `LifeCycle.start`."""
+        return self._cycle.start(training)
 
-    @abstractmethod
-    def _save(self, trainer: Any, collective: bool) -> Any:
-        """Return the state of all ranks on rank 0. Unless `collective`, other ranks may not be calling."""
-
-    @abstractmethod
-    def _load(self, trainer: Any, state: Any) -> None:
-        """Continue from what `_save` returned, on every rank. None: the checkpoint has no state."""
-
-    def _after_batch(self, trainer: Any, stepped: bool) -> None:
-        """Called after each batch. `stepped` is False while Lightning accumulates gradients."""
+    def _after_batch(self, trainer: Any, batch_idx: int) -> None:
+        """Called after each batch and its `LifeCycle.step`, if any, and before the metrics are logged."""
 
     def _reset(self) -> None:
         self._module: weakref.ref[Any] | None = None
@@ -57,7 +53,7 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
 
     def __getstate__(self) -> dict[str, Any]:
         """Copies, as `ddp_spawn` makes them, have the settings but no part in a run."""
-        return vars(self) | {"_module": None, "_metrics": None, "_frozen": []}
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_module": None, "_metrics": None, "_frozen": []}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage != "fit":
@@ -81,20 +77,22 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
                 f"{name} does not support {type(strategy).__name__}: {USE_DDP}. For a model that must be sharded, use "
                 f"FSDP2 in a loop of your own, with kvstore.bindings.torch.average_shards or LocalSteps"
             )
-        if strategy._ddp_comm_hook is not None:
+        internals.check(trainer)
+        if internals.has_comm_hook(trainer):
             raise ConfigError(f"{name} cannot be combined with DDPStrategy(ddp_comm_hook=...): remove one of them")
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         self._frozen = [(name, tensor) for name, tensor in pl_module.named_parameters() if not tensor.requires_grad]
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        source = self._start(trainer)
-        if source is None:
+        strategy = trainer.strategy
+        training = Training(strategy.model, strategy.root_device, USE_DDP, partial(_replica_state, trainer))
+        if not self._start(trainer, training):
             self._reset()
             return
         self._module = weakref.ref(pl_module)
         self._apply_loaded(trainer)
-        self._metrics = IntervalMetrics(source, time.monotonic())
+        self._metrics = IntervalMetrics(self._cycle, time.monotonic())
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._module is not None:
@@ -107,8 +105,10 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
         # In manual optimization global_step advances once for each optimizer, and not at all for unwrapped ones.
         stepped = trainer.global_step != self._global_step or not pl_module.automatic_optimization
         self._global_step = trainer.global_step
-        self._after_batch(trainer, stepped)
-        if stepped and trainer._logger_connector.should_update_logs:
+        if stepped:
+            self._cycle.step()
+        self._after_batch(trainer, batch_idx)
+        if stepped and internals.logs_now(trainer):
             self._log(trainer)
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
@@ -118,7 +118,7 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
         if self._loaded is not None:
             checkpoint["callbacks"][self.state_key] = self._loaded
         elif self._module is not None and self._module() is pl_module:
-            state = self._save(trainer, collective=saves_on_all_ranks(trainer))
+            state = self._cycle.save_dict(collective=internals.saves_on_all_ranks(trainer))
             checkpoint["callbacks"][self.state_key] = {"version": VERSION, "state": state}
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
@@ -136,7 +136,7 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
 
     def _apply_loaded(self, trainer: Any) -> None:
         if self._loaded is not None:
-            self._load(trainer, self._loaded["state"])
+            self._cycle.restore_dict(self._loaded["state"])
             self._loaded = None
         self._global_step = trainer.global_step
 
@@ -146,7 +146,7 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
         metrics = self._metrics.read(time.monotonic())
         if metrics["gradkv/sent_bytes"] or not only_if_sent:
             for logger in trainer.loggers:  # the step is that of `self.log`, and of Lightning's own monitors
-                logger.log_metrics(metrics, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
+                logger.log_metrics(metrics, step=internals.logging_step(trainer))
 
     def _warn_of_unfrozen(self, trainer: Any) -> None:
         name = next((name for name, tensor in self._frozen if tensor.requires_grad), None)
@@ -161,7 +161,8 @@ class CommunicationCallback(Callback):  # type: ignore[misc]
             )  # fmt: skip
 
 
-def saves_on_all_ranks(trainer: Any) -> bool:
-    """Whether all ranks save this checkpoint at the same step: not so after an exception, or on Slurm's signal."""
-    handlers = (frame.f_code.co_name == "_slurm_sigusr_handler_fn" for frame, _ in traceback.walk_stack(None))
-    return not trainer.interrupted and not any(handlers)
+def _replica_state(trainer: Any) -> list[Any]:
+    """Return what differs between replicas, besides the model. Lightning saves only rank 0's."""
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
+    scaler = getattr(trainer.precision_plugin, "scaler", None)
+    return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]

@@ -6,23 +6,27 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.bindings.frameworks.gather import equalize
-from kvstore.bindings.frameworks.reuse import is_open, open_local_steps
-from kvstore.bindings.lightning.base import USE_DDP, CommunicationCallback, saves_on_all_ranks
+from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.lightning import internals
+from kvstore.bindings.lightning.base import CommunicationCallback
 from kvstore.bindings.lightning.packages import is_instance
-from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.checkpoint.gather import equalize
+from kvstore.bindings.torch.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.local_steps.outer import sync_interval
 from kvstore.optimizer.rules import Merge
 
 log = logging.getLogger("kvstore")
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
+_FIXED_SETTINGS = ("kvstore", "balance", "auto_resume")
+"""Lightning runs all ranks in one process group for the same number of steps, and resumes them itself."""
 
 
-class LocalStepsCallback(CommunicationCallback):
+class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     """Trains replicas independently, and synchronizes them every `sync_every` optimizer steps (DiLoCo).
 
     DDP keeps averaging gradients within a replica. When training ends between two rounds, a last, shorter round gives
@@ -32,6 +36,8 @@ class LocalStepsCallback(CommunicationCallback):
         sync_every: optimizer steps between rounds. With manual optimization, each batch counts as one step.
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
         compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
+        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`, `balance` and
+            `auto_resume`.
 
     Raises:
         NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.
@@ -50,15 +56,18 @@ class LocalStepsCallback(CommunicationCallback):
         outer_merge: Merge | None = None,
         delay: int = 0,
         fragments: int = 1,
+        **settings: Any,
     ) -> None:
-        super().__init__()
-        self._sync_every = sync_interval(sync_every, None)
-        codec = dict(compression_params) if isinstance(compression_params, Mapping) else compression_params
-        self._settings: dict[str, Any] = {
-            "sync_every": self._sync_every, "replica_size": replica_size, "compression_params": codec,
+        for name in settings.keys() & set(_FIXED_SETTINGS):
+            raise refused(
+                name, repr(settings[name]), "no value under Lightning, which starts and steps all ranks itself"
+            )
+        settings |= {
+            "sync_every": sync_every, "replica_size": replica_size, "compression_params": compression_params,
             "outer_lr": outer_lr, "outer_momentum": outer_momentum, "outer_merge": outer_merge, "delay": delay,
-            "fragments": fragments,
+            "fragments": fragments, "auto_resume": False,
         }  # fmt: skip
+        super().__init__(LocalTraining(settings))
 
     @property
     def state_key(self) -> str:
@@ -66,31 +75,29 @@ class LocalStepsCallback(CommunicationCallback):
 
     def _reset(self) -> None:
         super()._reset()
-        self._local: LocalSteps | None = None
-        self._finished = False
-        self._overridden: list[tuple[Any, str]] = []
+        self._patches = Patches()
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_local": None, "_overridden": []}
+        return super().__getstate__() | {"_patches": Patches()}
 
-    def _start(self, trainer: Any) -> LocalSteps | None:
-        if trainer.world_size == 1:
-            log.warning(
-                "training runs in a single process, so nothing is exchanged and no outer step is taken: %s", USE_DDP
-            )
-            return None
+    def _start(self, trainer: Any, training: Training) -> bool:
+        cycle = self._cycle
+        if trainer.world_size == 1:  # also under a launcher
+            warn_of_single_process(training.remedy)
+            return False
         _check(trainer)
         TRAINING_UNFINISHED.clear()
-        self._local = open_local_steps(trainer.lightning_module, auto_resume=False, **self._settings)
-        self._override_methods(trainer, self._local)
-        return self._local
+        cycle.start(training)
+        # No hook of ours runs between EarlyStopping and ModelCheckpoint.
+        internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
+        internals.broadcast_sigterm_only_if(
+            self._patches, trainer, lambda: (cycle.local.steps + 1) % cycle.sync_every == 0
+        )
+        return True
 
-    def _after_batch(self, trainer: Any, stepped: bool) -> None:
-        assert self._local is not None
-        self._finished = False
-        if stepped:
-            self._local.step()
-        last_batch = trainer.is_last_batch or trainer.fit_loop.epoch_loop._num_ready_batches_reached()
+    def _after_batch(self, trainer: Any, batch_idx: int) -> None:
+        self._cycle.unfinished = True  # buffers change without an optimizer step too
+        last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         if 0 <= trainer.max_steps <= trainer.global_step or (last_batch and _is_last_epoch(trainer)):
             self._finish()
         self._finish_if_stopping(trainer)
@@ -105,82 +112,36 @@ class LocalStepsCallback(CommunicationCallback):
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._finish()
-        self._restore_methods()
+        self._patches.close()
         super().on_train_end(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        if self._local is not None:  # callbacks for SWA and EMA have just given each replica its own average
+        if self._module is not None:  # callbacks for SWA and EMA have just given each replica its own average
             equalize(pl_module, trainer.strategy.root_device)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         TRAINING_UNFINISHED.set()
-        self._restore_methods()
+        self._patches.close()
 
     def _finish_if_stopping(self, trainer: Any) -> None:
-        if trainer.should_stop and trainer.fit_loop._can_stop_early:
+        may_stop = trainer.current_epoch >= (trainer.min_epochs or 0) and trainer.global_step >= (
+            trainer.min_steps or 0
+        )
+        if trainer.should_stop and may_stop:
             self._finish()
 
     def _finish(self) -> None:
-        if self._local is not None and not self._finished:
-            self._local.finish()
-            self._finished = True
-
-    def _save(self, trainer: Any, collective: bool) -> dict[str, Any] | None:
-        assert self._local is not None
-        if not collective or not is_open(self._local):
-            return None
-        return self._local.checkpoint_dict(*_replica_states(trainer))
-
-    def _load(self, trainer: Any, state: dict[str, Any] | None) -> None:
-        assert self._local is not None
-        if state is not None:
-            self._local.load_checkpoint_dict(state, *_replica_states(trainer))
-            return
-        self._local.restart()
-        if trainer.is_global_zero:
-            log.warning(
-                "the checkpoint has no state of LocalStepsCallback, because it was written without the callback, after "
-                "an exception or on a signal: all replicas resume from rank 0's model with a new outer optimizer"
-            )
-
-    def _override_methods(self, trainer: Any, local: LocalSteps) -> None:
-        """Change two things for which Lightning has no hook, until training ends."""
-        loop, save = trainer.fit_loop.epoch_loop, trainer.save_checkpoint
-        check_sigterm = getattr(loop, "_broadcast_sigterm_tensor", None)
-
-        def save_checkpoint(*args: Any, **kwargs: Any) -> None:
-            """No hook of ours runs between EarlyStopping and ModelCheckpoint, nor for a save of weights only."""
-            if saves_on_all_ranks(trainer):
-                self._finish_if_stopping(trainer)
-            save(*args, **kwargs)
-
-        def check_sigterm_once_a_round() -> None:
-            """Lightning's broadcast before every batch would make each step wait for the slow network."""
-            if check_sigterm is not None and (local.steps + 1) % self._sync_every == 0:
-                check_sigterm()
-
-        trainer.save_checkpoint, loop._broadcast_sigterm_tensor = save_checkpoint, check_sigterm_once_a_round
-        self._overridden = [(trainer, "save_checkpoint"), (loop, "_broadcast_sigterm_tensor")]
-
-    def _restore_methods(self) -> None:
-        while self._overridden:
-            delattr(*self._overridden.pop())
+        if self._module is not None and self._cycle.unfinished:
+            self._cycle.finish()
 
 
 def _is_last_epoch(trainer: Any) -> bool:
     return trainer.max_epochs is not None and bool(0 <= trainer.max_epochs <= trainer.current_epoch + 1)
 
 
-def _replica_states(trainer: Any) -> list[Any]:
-    """Return what differs between replicas, besides the model. Lightning saves only rank 0's."""
-    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
-    scaler = getattr(trainer.precision_plugin, "scaler", None)
-    return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]
-
-
 def _check(trainer: Any) -> None:
     """Refuse or report what would make replicas communicate in every step."""
-    if trainer.strategy._layer_sync is not None:
+    if internals.syncs_batchnorm(trainer):
         raise ConfigError(
             "Trainer(sync_batchnorm=True) exchanges statistics among all ranks in every step, which defeats local "
             "steps: remove it, or use CompressionCallback"
@@ -192,9 +153,9 @@ def _check(trainer: Any) -> None:
                 f"independent optimizer for each replica: return a plain optimizer from configure_optimizers"
             )
     for callback in trainer.callbacks if trainer.is_global_zero else ():
-        if is_instance(callback, "Timer") and callback._duration is not None and callback._interval == "step":
+        if internals.stops_by_clock(callback):
             _warn_of_clock("max_time", "max_steps, or Timer(duration, interval='epoch')")
-        if is_instance(callback, "ModelCheckpoint") and callback._train_time_interval is not None:
+        if internals.saves_by_clock(callback):
             _warn_of_clock("train_time_interval", "every_n_train_steps")
 
 

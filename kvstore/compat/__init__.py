@@ -1,5 +1,6 @@
 """Adapters that keep programs and files of earlier releases working. New code uses nothing from here.
 
 `names`: renamed imports and entry-point groups. `codecs`: codecs with `check` and `decode_add`. `journal`: the first
-format of the gossip journal. `demo`: the command `kvstore-server demo`.
+format of the gossip journal. `demo`: the command `kvstore-server demo`. `torch_files`: checkpoint files that were
+written with `torch.save`.
 """

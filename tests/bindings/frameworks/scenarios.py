@@ -21,7 +21,7 @@ def scenarios_of(program):
 
 
 def assert_passes(request, program, start, processes=2):
-    """Fail unless all processes pass the test's scenario. `start(arguments, folder)` runs a job, and asserts success."""
+    """Fail unless all processes pass the test's scenario. `start(arguments, folder)` runs a job."""
     scenario = request.node.callspec.params["scenario"]
     cases = [item for item in request.session.items if getattr(item, "function", None) is request.function]
     selected = [case.callspec.params["scenario"] for case in cases]

@@ -1,17 +1,18 @@
-"""`Compressor` and `gather_states`, in one job of two processes."""
+"""`Compressor`, in one job of two processes."""
 
 import logging
 import sys
+from pathlib import Path
 
 import pytest
 
-from kvstore.errors import ConfigError, NotSupportedError, ParameterError
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.frameworks import gather  # noqa: E402
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
 from kvstore.bindings.torch import codec_hook  # noqa: E402
+from kvstore.bindings.torch.checkpoint.serialize import save_states  # noqa: E402
 
 TOPK = {"type": "topk", "ratio": 0.01}
 
@@ -26,7 +27,7 @@ def gradient(ddp, rank):
     return ddp.module.weight.grad.clone()
 
 
-def check_on_each_rank():
+def run_on_each_rank():
     import copy
 
     torch.distributed.init_process_group("gloo")
@@ -41,24 +42,26 @@ def check_on_each_rank():
     assert total["raw_bytes"] == 4 * 256 * 256 > 20 * total["sent_bytes"] > 0
     assert total["wait_seconds"] > 0
 
-    twin, second = copy.deepcopy(compressor), gradient(ddp, rank)
+    compressor.save(folder := Path(sys.argv[1]))
+    second = gradient(ddp, rank)
     assert not torch.equal(first, second)  # error feedback
-    for holder, expected in ((twin, second), (compressor, first)):
-        other = torch.nn.parallel.DistributedDataParallel(copy.deepcopy(ddp.module))
-        holder.attach(other, "")
+    for restores, expected in ((False, first), (True, second)):
+        other, twin = torch.nn.parallel.DistributedDataParallel(copy.deepcopy(ddp.module)), copy.deepcopy(compressor)
+        twin.attach(other, "")
+        if restores:
+            twin.restore(folder, 0, strict=True)
         assert torch.equal(gradient(other, rank), expected)
-    assert compressor.stats()["total"]["raw_bytes"] == 3 * total["raw_bytes"]
 
-    gather._PART_BYTES = 1000
-    states = gather.gather_states({"values": torch.arange(1000 * rank + 1)}, torch.device("cpu"))
-    assert [state["values"].tolist() for state in states] == ([] if rank else [[0], [*range(1001)]])
+    save_states({"version": 2}, folder / f"codec_hook.0.{rank}.safetensors")
+    with pytest.raises(CheckpointError, match="is not version 1 of a hook's file"):
+        compressor.restore(folder, 0, strict=True)
     torch.distributed.destroy_process_group()
 
 
-def test_two_ranks(preloaded, tmp_path):
+def test_each_wrapper_gets_one_hook_whose_state_resumes(preloaded, tmp_path):
     from tests.bindings.frameworks.ranks import run_ranks
 
-    run_ranks([*preloaded, __file__], tmp_path)
+    run_ranks([*preloaded, __file__, tmp_path], tmp_path)
 
 
 def test_one_process_is_told_that_nothing_is_exchanged(caplog):
@@ -81,4 +84,4 @@ def test_hook_warns_that_lightning_would_ignore_it(cuda, monkeypatch, caplog):
 
 
 if __name__ == "__main__":
-    check_on_each_rank()
+    run_on_each_rank()

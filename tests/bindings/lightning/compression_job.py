@@ -1,5 +1,8 @@
 """Checks of `CompressionCallback`, which run on both ranks of a job. The first argument is a folder."""
 
+from functools import partial
+from unittest import mock
+
 import life_cycles
 import lightning.pytorch as pl
 import pytest
@@ -73,7 +76,19 @@ def check_the_tuner_and_weight_averaging_work():
 
 
 def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
-    life_cycles.exception_on_one_rank(with_error_feedback, "resumes without its error feedback")
+    life_cycles.exception_on_one_rank(
+        with_error_feedback, "lacks their error feedback", "resumes without its error feedback"
+    )
+
+
+def check_a_changed_lightning_is_refused():
+    life_cycles.changed_lightning(CompressionCallback)
+
+
+def check_a_function_may_create_the_process_group():
+    new_group = mock.Mock(wraps=partial(torch.distributed.new_group, backend="gloo"))
+    run = fit(CompressionCallback(process_group=new_group), max_steps=2)
+    assert new_group.call_count == 1 and torch.equal(run.weights, fit(CompressionCallback(), max_steps=2).weights)
 
 
 if __name__ == "__main__":

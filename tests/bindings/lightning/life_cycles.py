@@ -2,8 +2,10 @@
 
 import copy
 import pickle
+import re
 from pathlib import Path
 
+import lightning
 import lightning.pytorch as pl
 import pytest
 import torch
@@ -167,7 +169,7 @@ def weights_only(make):
     assert torch.equal(saved_weights(checkpoints.best_model_path), run.weights)
 
 
-def exception_on_one_rank(make, warning):
+def exception_on_one_rank(make, lacks, warning):
     """Rank 0 writes a checkpoint without the other rank, which here has stopped and waits at Lightning's barrier."""
 
     class Stop(pl.Callback):
@@ -181,7 +183,7 @@ def exception_on_one_rank(make, warning):
             else:
                 dist.barrier()
 
-    with pytest.raises((KeyError, ZeroDivisionError)):
+    with warns(lacks), pytest.raises((KeyError, ZeroDivisionError)):
         fit(make(), Stop(), net=FailsOnRankZero(), max_epochs=1)
     with warns(warning):
         resumed = fit(make(), max_epochs=2, ckpt_path=FOLDER / "failed.ckpt")
@@ -201,3 +203,21 @@ def refusals(make):
     torch.save(checkpoint, path := FOLDER / f"future{dist.get_rank()}.ckpt")
     with pytest.raises(CheckpointError, match="version 2"):
         fit(make(), max_epochs=2, ckpt_path=path)
+
+
+def changed_lightning(make):
+    trainer = make_trainer([checkpoints := saver("changed")], max_steps=1)
+    members = [
+        (type(trainer.fit_loop.epoch_loop), "_broadcast_sigterm_tensor"),
+        (type(trainer._signal_connector), "_slurm_sigusr_handler_fn"),
+        (type(trainer._logger_connector), "should_update_logs"),
+    ]
+    version = re.escape(f"missing in lightning {lightning.__version__}")
+    for owner, member in members:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delattr(owner, member)
+            with pytest.raises(NotSupportedError, match=rf"Trainer\..*\.{member}, which is {version}"):
+                make().setup(trainer, Net(), "fit")
+    del checkpoints._train_time_interval
+    with pytest.raises(NotSupportedError, match=rf"ModelCheckpoint\._train_time_interval, which is {version}"):
+        make().setup(trainer, Net(), "fit")

@@ -25,7 +25,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from kvstore.bindings.lightning import LocalStepsCallback
-from kvstore.errors import ConfigError, NotSupportedError
+from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
 
@@ -183,7 +183,8 @@ def check_what_cannot_work_is_refused():
 def check_an_earlier_trainer_still_saves_its_model():
     earlier = fit(make(), max_steps=1)
     assert synchronized(fit(LocalStepsCallback(2), net=Net(32), max_steps=4)) == [2, 4]
-    earlier.trainer.save_checkpoint(FOLDER / "earlier.ckpt")
+    with warns("another training run has begun"):
+        earlier.trainer.save_checkpoint(FOLDER / "earlier.ckpt")
     assert torch.equal(saved_weights(FOLDER / "earlier.ckpt"), earlier.weights)
 
 
@@ -226,7 +227,21 @@ def check_exit_on_sigterm_does_not_outwait_the_others():
 
 
 def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
-    life_cycles.exception_on_one_rank(make, "all replicas resume from rank 0's model")
+    life_cycles.exception_on_one_rank(make, "lacks the outer optimizer", "all replicas resume from rank 0's model")
+
+
+def check_a_changed_lightning_is_refused():
+    life_cycles.changed_lightning(make)
+
+
+def check_other_settings_reach_local_steps():
+    run = fit(LocalStepsCallback(3, exclude="head.*"), max_steps=4)
+    assert same_on_all_ranks(run.net.backbone[0].weight.detach())
+    assert not same_on_all_ranks(run.net.head.weight.detach())
+    with pytest.raises(ParameterError, match="no setting 'exclud'"):
+        LocalStepsCallback(exclud="head.*")
+    with pytest.raises(ParameterError, match="no value under Lightning"):
+        LocalStepsCallback(balance=True)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,10 @@
 """Checks of the binding for accelerate. Each of two ranks runs this program."""
 
 import math
+import re
+from unittest import mock
 
+import accelerate
 import pytest
 import torch
 import torch.distributed as dist
@@ -95,7 +98,9 @@ def check_both_methods_send_less_and_log_it():
 
 def check_both_methods_resume_from_any_step():
     for method, scaler in [(TOPK, True), ("local", False), ("local", True)]:
-        whole = Training(method, scaler=scaler).run(save_at=(3, 4, 7))
+        with warnings_logged() as messages:
+            whole = Training(method, scaler=scaler).run(save_at=(3, 4, 7))
+        assert "save_state" not in "".join(messages)
         for step in (3, 4, 7):
             training = Training(method, scaler=scaler)
             training.accelerator.load_state(f"step{step}")
@@ -116,7 +121,9 @@ def check_a_save_by_the_main_process_alone_resumes_with_a_warning():
         training = Training(method)
         training.run()
         if dist.get_rank() == 0:
-            training.accelerator.save_state(f"main{number}")
+            with warnings_logged() as messages, mock.patch("kvstore.bindings.accelerate.extension._SAVE_TIMEOUT", 0):
+                training.accelerator.save_state(f"main{number}")
+            assert method == "local" or "main0 lacks the error feedback of other ranks" in messages[0]
         dist.barrier()
         resumed = Training(method)
         with warnings_logged() as messages:
@@ -152,6 +159,25 @@ def check_mistakes_are_reported():
         compress_gradients(plain.accelerator, plain.model)
     with pytest.raises(ConfigError, match="already has 'fp16_compress_hook'"):
         Training(TOPK, kwargs_handlers=[DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)])
+
+
+def check_a_changed_accelerator_is_refused():
+    version = re.escape(f"missing in accelerate {accelerate.__version__}")
+    for member in ("_models", "_optimizers", "_schedulers", "_dataloaders", "ddp_handler"):
+        plain = Training(None)
+        delattr(plain.accelerator, member)
+        with pytest.raises(NotSupportedError, match=rf"Accelerator\.{member}, which is {version}"):
+            compress_gradients(plain.accelerator, plain.model)
+        with pytest.raises(NotSupportedError, match=rf"Accelerator\.{member}, which is {version}"):
+            use_local_steps(plain.accelerator, plain.model, plain.optimizer)
+
+
+def check_compression_validates_its_process_group():
+    plain = Training(None)
+    with pytest.raises(ParameterError, match=r"a process group of DDP's ranks, \[0, 1\]"):
+        compress_gradients(plain.accelerator, plain.model, process_group=dist.new_subgroups(1)[0])
+    compress_gradients(plain.accelerator, plain.model, process_group=dist.new_group(backend="gloo"))
+    plain.run()
 
 
 if __name__ == "__main__":

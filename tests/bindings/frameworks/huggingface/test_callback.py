@@ -1,11 +1,10 @@
-"""The callback between a Trainer, whose events the test calls, and a store."""
+"""`LocalStepsCallback` on a simulated job. The tests call its events, as a loop without a Trainer may."""
 
 from __future__ import annotations
 
-import importlib
-import sys
+from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,22 +15,27 @@ from kvstore.errors import ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
-MODULE = "kvstore.bindings.huggingface"
 ALONE = SimpleNamespace(world_size=1)
+pytestmark = pytest.mark.skipif(not find_spec("transformers"), reason="pip install '.[huggingface]' in a clone")
 
 
 @pytest.fixture
-def callback(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The class, on top of a stand-in for transformers, which takes long to import."""
-    transformers = ModuleType("transformers")
-    transformers.TrainerCallback = object  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "transformers", transformers)
-    monkeypatch.delitem(sys.modules, MODULE, raising=False)
-    yield importlib.import_module(MODULE).LocalStepsCallback
-    sys.modules.pop(MODULE)
+def callback() -> Any:
+    """The class. Importing transformers takes long, so collecting the tests does not."""
+    from kvstore.bindings.huggingface import LocalStepsCallback
+
+    return LocalStepsCallback
 
 
-def test_workers_meet_in_what_is_trained(callback: Any, make_job: Any) -> None:
+def test_events_without_a_trainer_get_a_warning(callback, make_job, caplog):
+    def begin(kv):
+        callback(kvstore=kv).on_train_begin(ALONE, SimpleNamespace(), None, model=torch.nn.Linear(1, 1))
+
+    make_job().parallel(begin)
+    assert "no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored" in caplog.text
+
+
+def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any) -> None:
     """Each adds its own number in every step: after two steps all have the mean, and begin anew from it."""
     job = make_job(workers=2)
 
@@ -62,7 +66,7 @@ def test_a_wrong_setting_is_refused_at_once(callback):
         callback(sync_evry=10)
 
 
-def test_a_resumed_trainer_goes_on_where_it_was(callback: Any, make_job: Any, tmp_path: Path) -> None:
+def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp_path: Path) -> None:
     def train(kv: Any) -> Any:
         model = torch.nn.Linear(3, 1)
         adam = torch.optim.Adam(model.parameters())

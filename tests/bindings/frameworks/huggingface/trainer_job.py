@@ -3,8 +3,10 @@
 import copy
 import math
 import pickle
+import re
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +20,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.bindings.torch import codec_hook
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, ParameterError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
 TOPK = {"type": "topk", "ratio": 0.05}
@@ -48,14 +51,14 @@ class Small(torch.nn.Module):
         return {"loss": (self.layers(input_ids / 64) - labels / 64).square().mean()}
 
 
-def trainer_for(*callbacks, model=None, model_init=None, data=DATA, name="out", **options):
+def trainer_for(*callbacks, kind=Trainer, model=None, model_init=None, data=DATA, name="out", **options):
     dist.barrier() if dist.is_initialized() else None
     defaults = {"max_steps": 10, "save_strategy": "steps" if "save_steps" in options else "no", "learning_rate": 0.01}
     args = TrainingArguments(
         name, per_device_train_batch_size=2, use_cpu=True, disable_tqdm=True, report_to=[], **defaults | options
     )
     model = None if model_init else model or language_model()
-    trainer = Trainer(
+    trainer = kind(
         model, args, train_dataset=data, eval_dataset=DATA[:4], model_init=model_init, callbacks=list(callbacks)
     )
     trainer.remove_callback(transformers.PrinterCallback)
@@ -140,14 +143,17 @@ def check_compression_resumes_with_its_error_feedback():
     options = {"name": "topk", "max_steps": 7, "bf16": True, "restore_callback_states_from_checkpoint": True, **HARD}
     whole = trained(CompressionCallback(TOPK), save_steps=3, **options)
     assert torch.equal(trained(CompressionCallback(TOPK), resume="topk/checkpoint-3", **options), whole)
-    for pattern, warned, text in [("codec_hook*", (0, 1), "starts from scratch"), ("*.1.pt", (1,), "error feedback")]:
+    for pattern, warned, text in [
+        ("codec_hook*", (0, 1), "starts from scratch"),
+        ("codec_hook.0.1.*", (1,), "error feedback"),
+    ]:
         with warnings_logged() as messages:
             partial = without(pattern, "topk/checkpoint-6")
             assert not torch.equal(trained(CompressionCallback(TOPK), resume=partial, **options), whole)
         assert (text in "".join(messages)) == (dist.get_rank() in warned)
         shutil.rmtree(partial)
     damaged = without("none", "topk/checkpoint-6")
-    Path(damaged, f"codec_hook.0.{dist.get_rank()}.pt").write_bytes(b"cut")
+    Path(damaged, f"codec_hook.0.{dist.get_rank()}.safetensors").write_bytes(b"cut")
     with pytest.raises(CheckpointError, match=r"codec_hook.*cannot be read"):
         trained(CompressionCallback(TOPK), resume=damaged, **options)
 
@@ -201,6 +207,53 @@ def check_what_cannot_work_is_refused():
         trainer = trainer_for(PretendDeepSpeed, callback, model=Small())
         with pytest.raises(NotSupportedError, match=r"cannot be combined with DEEPSPEED.*remove it"):
             trainer.train()
+
+
+def check_a_changed_trainer_is_refused():
+    """Neither callback may train without saving or restoring its state."""
+
+    class RenamedVariable(Trainer):
+        def train(self, checkpoint=None):
+            self.callback_handler.on_train_begin(self.args, self.state, self.control)
+
+    version = re.escape(f"missing in transformers {transformers.__version__}")
+    for make in (CompressionCallback, local_steps):
+        with pytest.raises(NotSupportedError, match=f"resume_from_checkpoint, trial, which is {version}"):
+            trainer_for(make(), kind=RenamedVariable, model=Small()).train()
+        for member in ("_save_checkpoint", "_get_output_dir", "log"):
+            trainer = trainer_for(make(), model=Small())
+            with pytest.MonkeyPatch.context() as patch:
+                patch.delattr(Trainer, member)
+                with pytest.raises(NotSupportedError, match=rf"Trainer\.{member}, which is {version}"):
+                    trainer.train()
+
+
+def check_a_trainer_that_bypasses_the_patch_still_saves_the_state():
+    class OwnSave(Trainer):
+        def _maybe_log_save_evaluate(self, *args, **kwargs):
+            with mock.patch.object(self, "_save_checkpoint", Trainer._save_checkpoint.__get__(self)):
+                super()._maybe_log_save_evaluate(*args, **kwargs)
+
+    class SavesElsewhere(Trainer):
+        def _save_checkpoint(self, model, trial):
+            self.save_model("elsewhere")
+
+    for name, make in [("own hook", lambda: CompressionCallback(TOPK)), ("own local", local_steps)]:
+        whole = trained(make(), kind=OwnSave, name=name, max_steps=5, save_steps=3)
+        assert torch.equal(trained(make(), resume=f"{name}/checkpoint-3", max_steps=5), whole)
+    with warnings_logged() as messages:
+        trained(CompressionCallback(), kind=SavesElsewhere, model=Small(), max_steps=1, save_steps=1)
+    assert ("checkpoint is not in out/checkpoint-1" in "".join(messages)) == (dist.get_rank() == 0)
+
+
+def check_compression_takes_a_process_group():
+    trainer_for(model=Small())  # it creates the default process group
+    group, singles = dist.new_group(backend="gloo"), dist.new_subgroups(1)[0]
+    with mock.patch("kvstore.bindings.frameworks.compressor.codec_hook", wraps=codec_hook) as factory:
+        trained(CompressionCallback(process_group=group), model=(model := Small()), max_steps=2)
+    assert factory.call_args.args[1] is group and factory.call_args.kwargs["model"].module is model
+    with pytest.raises(ParameterError, match=r"a process group of DDP's ranks, \[0, 1\]"):
+        trained(CompressionCallback(process_group=singles), model=Small(), max_steps=1)
 
 
 def check_exit_during_local_steps_does_not_outwait_the_others():

@@ -1,0 +1,17 @@
+"""Gradient compression and local steps (DiLoCo) for a training loop that uses Hugging Face's accelerate::
+
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    compress_gradients(accelerator, model)
+
+or::
+
+    local = use_local_steps(accelerator, model, optimizer, sync_every=100)
+    ...                                                 # the loop, unchanged
+    local.finish()
+
+With either, `accelerator.save_state` and `load_state` include its state, and `accelerator.log` adds its metrics.
+"""
+
+from kvstore.bindings.accelerate.functions import LocalStepsHandle, compress_gradients, use_local_steps
+
+__all__ = ["LocalStepsHandle", "compress_gradients", "use_local_steps"]

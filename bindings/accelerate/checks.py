@@ -1,0 +1,65 @@
+"""Refuses or reports setups of an `Accelerator`, the user's or the Trainer's, in which a method would not work."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from kvstore.bindings.accelerate import internals
+from kvstore.bindings.frameworks.wrappers import sharding_of
+from kvstore.errors import ConfigError, NotSupportedError
+
+log = logging.getLogger("kvstore")
+
+LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
+_ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
+
+
+def check_compression(accelerator: Any, model: nn.Module) -> None:
+    """Raise NotSupportedError or ConfigError for the setups in which the hook would compress nothing."""
+    _check_data_parallel(accelerator, model, "gradient compression")
+    if accelerator.num_processes > 1:
+        return
+    if isinstance(model, nn.DataParallel):
+        raise NotSupportedError(f"gradient compression does not work with DataParallel: {LAUNCH}, one per GPU")
+    for variable in ("WORLD_SIZE", "DMLC_NUM_WORKER"):
+        if os.environ.get(variable, "1") != "1":
+            raise ConfigError(
+                f"{variable} is {os.environ[variable]}, but the processes have no process group, so each would "
+                f"train a model of its own: {LAUNCH}; {_ON_CPU}"
+            )
+
+
+def check_local_steps(accelerator: Any, model: nn.Module) -> None:
+    """Raise NotSupportedError for a sharded model, and warn if the processes cannot split the data."""
+    _check_data_parallel(accelerator, model, "local steps")
+    if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
+        log.warning(
+            "the processes have no process group, so all get the same batches unless you split the data: %s", _ON_CPU
+        )
+
+
+def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
+    """Warn if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`."""
+    if dist.is_initialized() and any(map(internals.dispatches_batches, loaders)):
+        log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
+
+
+def _check_data_parallel(accelerator: Any, model: nn.Module, method: str) -> None:
+    """Raise NotSupportedError unless every process holds the whole model."""
+    internals.check(accelerator)
+    kind = accelerator.distributed_type.value
+    found = sharding_of(model) or (None if kind == "NO" or kind.startswith("MULTI_") else kind)
+    if getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
+        found = "tensor, context or sequence parallelism"
+    if found:
+        raise NotSupportedError(
+            f"{method} cannot be combined with {found} in the Trainer or accelerate: remove it from the configuration, "
+            f"so that the model is wrapped in DistributedDataParallel. To shard the model within each machine, use "
+            f"FSDP2 in a loop of your own, with LocalSteps or average_shards of kvstore.bindings.torch"
+        )

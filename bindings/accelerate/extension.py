@@ -1,0 +1,91 @@
+"""`Extension`: adds the state and metrics of life cycles to `save_state`, `load_state` and `log` of an accelerator."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from kvstore.bindings.accelerate import internals
+from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.life_cycle import LifeCycle
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.config import read_config
+from kvstore.launchers.process_group import Rendezvous
+from kvstore.launchers.startup import start_timeout
+
+log = logging.getLogger("kvstore")
+
+_SAVE_TIMEOUT = 10.0
+"""The seconds for which rank 0 waits for the other ranks to call `save_state`, before it warns that they have not."""
+
+
+class Extension:
+    """`cycles` has the life cycle of each module. They and `patches` last until `accelerator.free_memory`."""
+
+    def __init__(self, accelerator: Any) -> None:
+        self.cycles: dict[nn.Module, LifeCycle] = {}
+        self.patches = Patches()
+        self._accelerator = accelerator
+        self._metrics: IntervalMetrics | None = None
+        self._warned = False
+        accelerator.register_save_state_pre_hook(self._save)
+        internals.add_hooks(accelerator, self._restore, self._read_metrics, self._clear)
+
+    @classmethod
+    def of(cls, accelerator: Any) -> Extension:
+        if "_gradkv" not in vars(accelerator):
+            accelerator._gradkv = cls(accelerator)
+        extension: Extension = accelerator._gradkv
+        return extension
+
+    def add(self, module: nn.Module, cycle: LifeCycle) -> None:
+        self.cycles[module] = cycle
+        self._metrics = IntervalMetrics(self, time.monotonic())
+
+    def count(self, kind: type[LifeCycle]) -> int:
+        return sum(isinstance(cycle, kind) for cycle in self.cycles.values())
+
+    def stats(self) -> dict[str, Any]:
+        total: Counter[str] = Counter()
+        for cycle in self.cycles.values():
+            total.update(cycle.stats()["total"])
+        return {"total": total}
+
+    def _save(self, models: Any, weights: Any, directory: str) -> None:
+        self._check_all_ranks_save(Path(directory))
+        for cycle in self.cycles.values():
+            cycle.save(Path(directory))
+
+    def _check_all_ranks_save(self, directory: Path) -> None:
+        """Many scripts call `save_state` in the main process only, which loses the state of the others."""
+        ranks, cycles = range(self._accelerator.num_processes), self.cycles.values()
+        if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
+            Rendezvous("accelerator.save_state", None).values(ranks, start_timeout(read_config(os.environ, ())))
+        elif compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]:
+            rendezvous = Rendezvous(f"accelerator.save_state to {directory.name}", None)
+            waits = self._accelerator.is_main_process and not self._warned
+            if waits and any(compressor.has_error_feedback() for compressor in compressors):
+                self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))
+                if self._warned:
+                    log.warning(
+                        "%s lacks the error feedback of other ranks: call save_state on every process", directory
+                    )
+
+    def _restore(self, directory: Path) -> None:
+        for cycle in self.cycles.values():
+            cycle.restore(directory, steps=0, strict=False)
+
+    def _read_metrics(self) -> dict[str, float]:
+        return {} if self._metrics is None else self._metrics.read(time.monotonic())
+
+    def _clear(self) -> None:
+        self.patches.close()
+        self.cycles, self._metrics = {}, None

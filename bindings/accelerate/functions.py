@@ -1,0 +1,155 @@
+"""The public functions for accelerate. Each starts a life cycle, and adds it to the accelerator's `Extension`."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+from typing import Any
+
+from torch import nn
+
+from kvstore.bindings.accelerate import checks, internals
+from kvstore.bindings.accelerate.extension import Extension
+from kvstore.bindings.frameworks.compressor import Compressor, Group
+from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.replica_state import ReplicaState
+from kvstore.bindings.frameworks.wrappers import unwrapped
+from kvstore.bindings.torch.ddp.buckets import Patterns
+from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.store import Compression
+from kvstore.compression.policy import AUTO
+from kvstore.errors import ConfigError
+
+log = logging.getLogger("kvstore")
+
+
+def compress_gradients(
+    accelerator: Any,
+    model: nn.Module,
+    compression_params: Compression = AUTO,
+    *,
+    exempt: Patterns = (),
+    process_group: Group = None,
+) -> None:
+    """Replace the all-reduce of a model's gradients by a compressed one.
+
+    Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`, once for each model.
+    In a single process it only logs a warning.
+
+    Args:
+        model: what `accelerator.prepare` returned.
+        compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
+        process_group: a group of DDP's ranks for the hook, such as a gloo group. None: DDP's own.
+
+    Raises:
+        NotSupportedError: the model is not wrapped in DDP, for example under DeepSpeed or FSDP.
+        ConfigError: DDP has a communication hook already, or several processes were started without a process group.
+    """
+    _check_arguments(accelerator, model)
+    checks.check_compression(accelerator, model)
+    extension, module = Extension.of(accelerator), unwrapped(model)
+    compressor = Compressor(compression_params, exempt, process_group, number=extension.count(Compressor))
+    if isinstance(extension.cycles.get(module), LocalTraining):
+        raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
+    remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
+    if compressor.start(Training(model, accelerator.device, remedy)):
+        extension.add(module, compressor)
+
+
+def use_local_steps(
+    accelerator: Any, model: nn.Module, optimizer: Any, sync_every: int | None = None, **settings: Any
+) -> LocalStepsHandle:
+    """Let replicas train independently, and synchronize their models every `sync_every` steps of `optimizer`.
+
+    A replica is one machine, or one process if the job has a single machine. Call this on every process, after
+    `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step. In a
+    single process it only logs a warning.
+
+    Args:
+        model, optimizer: what `accelerator.prepare` returned. Of several optimizers, pass the one that steps last.
+        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`.
+
+    Raises:
+        NotSupportedError: DeepSpeed, FSDP or model parallelism is enabled.
+        ConfigError: another model of this accelerator uses local steps. Else as `kvstore.bindings.torch.LocalSteps`.
+    """
+    _check_arguments(accelerator, model)
+    checks.check_local_steps(accelerator, model)
+    if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
+        raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
+    cycle = LocalTraining(settings | {"sync_every": sync_every})
+    extension, module = Extension.of(accelerator), unwrapped(model)
+    if extension.count(LocalTraining):
+        raise ConfigError(
+            "this accelerator uses local steps already: call use_local_steps once, with one module that contains all "
+            "models, or call accelerator.free_memory() before the next training run"
+        )
+    if module in extension.cycles:
+        raise ConfigError("local steps compress what they send: remove compress_gradients for this model")
+
+    def replica_state() -> list[ReplicaState]:
+        prepared = internals.prepared(accelerator)
+        return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
+
+    started = cycle.start(Training(model, accelerator.device, checks.LAUNCH, replica_state))
+    if started:
+        extension.add(module, cycle)
+        _warn_of_setup(internals.prepared(accelerator), module)
+    return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
+
+
+class LocalStepsHandle:
+    """What `use_local_steps` returns. It counts the optimizer's steps itself."""
+
+    def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
+        self._cycle = local
+        self._steps = 0
+        patches = Extension.of(accelerator).patches
+        internals.after_update(patches, accelerator, optimizer, self._step)
+        atexit.register(self._warn_if_unfinished)
+        patches.callback(atexit.unregister, self._warn_if_unfinished)
+
+    @property
+    def steps(self) -> int:
+        """The number of optimizer steps so far, those before `accelerator.load_state` included."""
+        return self._steps if self._cycle is None else self._cycle.local.steps
+
+    def finish(self) -> None:
+        """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""
+        if self._cycle is not None:
+            self._cycle.finish()
+
+    def _step(self) -> None:
+        self._steps += 1
+        if self._cycle is not None:
+            self._cycle.step()
+
+    def _warn_if_unfinished(self) -> None:
+        if self._cycle is not None and self._cycle.unfinished:
+            log.warning(
+                "the replicas' models may differ: call finish() on the result of use_local_steps after training"
+            )
+
+
+def _check_arguments(accelerator: Any, model: nn.Module) -> None:
+    if not hasattr(accelerator, "register_save_state_pre_hook"):
+        raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
+    if not isinstance(model, nn.Module):
+        raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
+
+
+def _warn_of_setup(prepared: internals.Prepared, module: nn.Module) -> None:
+    remedy = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
+    checks.warn_of_dispatching(prepared.loaders, remedy)
+    own = set(module.parameters())
+    if any(p.requires_grad and p not in own for model in prepared.models for p in model.parameters()):
+        log.warning(
+            "another prepared model has trainable parameters, which local steps do not synchronize, and which DDP "
+            "all-reduces in every step: prepare one module that contains all models"
+        )
+    if any(state.get("step", 0) for optimizer in prepared.optimizers for state in optimizer.state.values()):
+        log.warning(
+            "the optimizer has already taken steps. To resume local steps from a checkpoint, call "
+            "accelerator.load_state after use_local_steps"
+        )

@@ -1,0 +1,102 @@
+"""Everything that the bindings read privately from accelerate, or patch in it. `check` runs when a binding starts.
+
+| member | use | why no public hook serves |
+|---|---|---|
+| `_models`, `_optimizers`, `_schedulers`, `_dataloaders` | read | nothing else lists what `prepare` has returned |
+| `load_state` | wrapped | its hook runs before the model is loaded |
+| `log`, `free_memory` | wrapped | they have no hook |
+| the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
+| `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
+| the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from kvstore.bindings.frameworks.patches import Patches, require
+
+_PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
+
+
+def check(accelerator: Any) -> None:
+    """Raise NotSupportedError if this version of accelerate lacks one of the members."""
+    require("accelerate", accelerator, *_PREPARED, "load_state", "log", "free_memory", "prepare_model", "ddp_handler")
+    require("accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher")
+
+
+class Prepared(NamedTuple):
+    """The objects that `accelerator.prepare` has returned so far."""
+
+    models: list[Any]
+    optimizers: list[Any]
+    schedulers: list[Any]
+    loaders: list[Any]
+
+
+def prepared(accelerator: Any) -> Prepared:
+    return Prepared(*(getattr(accelerator, name) for name in _PREPARED))
+
+
+def dispatches_batches(loader: Any) -> bool:
+    """Whether rank 0 reads all batches of a prepared data loader, and broadcasts them."""
+    return isinstance(loader, sys.modules["accelerate"].data_loader.DataLoaderDispatcher)
+
+
+def add_hooks(
+    accelerator: Any,
+    after_load: Callable[[Path], None],
+    metrics: Callable[[], dict[str, float]],
+    before_free: Callable[[], None],
+) -> None:
+    """Extend `load_state`, `log` and `free_memory` for as long as the accelerator lives."""
+    directories: list[Path] = []  # `load_state` may choose the directory itself
+
+    def load_state(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        after_load(directories.pop())
+        return result
+
+    def log(method: Callable[..., Any], values: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        return method({**metrics(), **values}, *args, **kwargs)
+
+    def free_memory(method: Callable[..., Any], *args: Any) -> Any:
+        before_free()
+        return method(*args)
+
+    accelerator.register_load_state_pre_hook(lambda models, directory: directories.append(Path(directory)))
+    for wrapper in (load_state, log, free_memory):
+        Patches().wrap(accelerator, wrapper.__name__, wrapper)
+
+
+def after_update(patches: Patches, accelerator: Any, optimizer: Any, callback: Callable[[], None]) -> None:
+    """Call `callback` after each `step` that ends an accumulation, also one that the gradient scaler skips."""
+
+    def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        if accelerator.sync_gradients:
+            callback()
+        return result
+
+    patches.wrap(optimizer, "step", step)
+
+
+def skip_initial_broadcast(accelerator: Any, condition: Callable[[], bool]) -> None:
+    """Have DDP created with `init_sync=False` whenever `condition` holds."""
+    check(accelerator)
+    accelerator.prepare_model = partial(_prepare_model, accelerator, condition)
+
+
+def _prepare_model(accelerator: Any, condition: Callable[[], bool], *args: Any, **kwargs: Any) -> Any:
+    with Patches() as patches:
+        if (handler := accelerator.ddp_handler) is not None and condition():
+            require("accelerate", handler, "to_kwargs", "register_comm_hook")
+            options = handler.to_kwargs() | {"init_sync": False}
+            stand_in = SimpleNamespace(to_kwargs=lambda: options, register_comm_hook=handler.register_comm_hook)
+            patches.set(accelerator, "ddp_handler", stand_in)
+        return type(accelerator).prepare_model(accelerator, *args, **kwargs)

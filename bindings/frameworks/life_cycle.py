@@ -1,0 +1,81 @@
+"""The life cycle of gradient compression or local steps within a framework's training loop.
+
+A binding is an adapter: it translates the framework's events into these calls.
+
+| call | Hugging Face Trainer | accelerate | Lightning |
+|---|---|---|---|
+| `start` | `on_train_begin` | `compress_gradients`, `use_local_steps` | `on_train_start` |
+| `step` | `on_step_end` | `optimizer.step` | `on_train_batch_end` |
+| `finish` | the last step | `LocalStepsHandle.finish` | the last batch |
+| `save` | `_save_checkpoint` | `save_state` | `on_save_checkpoint`, as `save_dict` |
+| `restore` | `on_train_begin` | `load_state` | `on_train_start`, as `restore_dict` |
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+
+@dataclass(frozen=True)
+class Training:
+    """One training run, as a binding describes it."""
+
+    model: nn.Module
+    """The module that the framework calls in a training step, with its wrappers."""
+    device: torch.device
+    remedy: str
+    """How to run this framework in several processes under DDP. It ends errors and warnings."""
+    replica_state: Callable[[], Sequence[Any]] = tuple
+    """Returns the objects with `state_dict` that differ between replicas. Frameworks save only those of rank 0."""
+
+
+class LifeCycle(ABC):
+    """Serves one training run after the other. Every rank makes the same calls, unless a method says otherwise.
+
+    It can be created before the process group exists. A copy has the settings, but takes no part in a run.
+    """
+
+    @abstractmethod
+    def start(self, training: Training) -> bool:
+        """Begin a run. Returns False, with a warning, in a single process: call no other method then."""
+
+    def step(self) -> None:  # noqa: B027
+        """Count an optimizer step, also one that the gradient scaler skipped."""
+
+    def finish(self) -> None:  # noqa: B027
+        """Give all ranks the same model. Training may continue."""
+
+    @abstractmethod
+    def save(self, directory: Path) -> None:
+        """Add this process's files to the directory of a framework's checkpoint."""
+
+    @abstractmethod
+    def restore(self, directory: Path, steps: int, strict: bool) -> None:
+        """Load the files of `save`, after the framework has loaded its own. Warns of any that are missing.
+
+        Args:
+            steps: the step count to continue from if the directory has none.
+            strict: all ranks are known to have saved, so one without the model's weights raises CheckpointError.
+        """
+
+    @abstractmethod
+    def save_dict(self, collective: bool) -> Any:
+        """Return the state of all ranks on rank 0, for a checkpoint that is one file.
+
+        Unless `collective`, other ranks may not be calling. Their state is then left out, with a warning.
+        """
+
+    @abstractmethod
+    def restore_dict(self, state: Any) -> None:
+        """Load a result of `save_dict`. None: the checkpoint has none."""
+
+    @abstractmethod
+    def stats(self) -> dict[str, Any]:
+        """Return this rank's cumulative counters, as `IntervalMetrics` reads them. Not a collective."""

@@ -1,0 +1,115 @@
+"""The life cycle of local steps: one `LocalSteps` for each training run of a framework."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from kvstore import joined, store_name
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.wrappers import unwrapped
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.errors import ParameterError, nearest_first
+from kvstore.local_steps.outer import sync_interval
+
+log = logging.getLogger("kvstore")
+
+_using_job: list[LocalSteps] = []
+"""The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
+
+
+class LocalTraining(LifeCycle):
+    """`local` is the `LocalSteps` of the current or last run. `unfinished`: the replicas' models may differ."""
+
+    local: LocalSteps
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        """`settings`: keyword arguments of `LocalSteps`. Raises ParameterError for a name that it does not take."""
+        known = list(inspect.signature(LocalSteps).parameters)[1:]
+        for name in settings.keys() - set(known):
+            listed = ", ".join(nearest_first(name, known))
+            text = f"LocalSteps has no setting {name!r}; available, closest first: {listed}"
+            raise ParameterError(text, parameter=name)
+        self._settings = {name: dict(one) if isinstance(one, Mapping) else one for name, one in settings.items()}
+        self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
+        self._settings["sync_every"] = self.sync_every
+        self.unfinished = False
+        self._open: list[LocalSteps] = []
+        """Holds `local` until another run closes it."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return LocalTraining, (self._settings,)
+
+    def start(self, training: Training, **defaults: Any) -> bool:
+        """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
+        store = self._settings.get("kvstore", "dist_sync")
+        if isinstance(store, str) and store_name(store).startswith("dist_"):
+            if not (LocalSteps.has_job() or joined(store)):
+                warn_of_single_process(training.remedy)
+                return False
+            self._open = _using_job
+        while self._open:
+            self._open.pop().close()
+        kind = LocalSteps
+        if hasattr(LocalSteps, "_share_frozen") and not defaults.pop("sync_frozen", True):  # TEMPORARY
+            kind = type("TrainedOnly", (LocalSteps,), {"_share_frozen": lambda *_: None})
+        self.local = kind(unwrapped(training.model), **defaults | self._settings)
+        self._open.append(self.local)
+        self._training, self.unfinished = training, False
+        return True
+
+    def step(self) -> None:
+        self.unfinished = True
+        self.local.step()
+
+    def finish(self) -> None:
+        self.local.finish()
+        self.unfinished = False
+
+    def stats(self) -> dict[str, Any]:
+        return self.local.stats()
+
+    def save(self, directory: Path) -> None:
+        """All processes of a replica call it together, but no replica waits for another."""
+        self.local.save_checkpoint(directory, *self._training.replica_state())
+
+    def restore(self, directory: Path, steps: int, strict: bool) -> None:
+        found = torch.tensor([int(LocalSteps.has_checkpoint(directory))], device=self._training.device)
+        if dist.is_initialized():  # also a machine that lacks its files has to take part
+            dist.all_reduce(found)
+        if found:
+            self.local.load_checkpoint(directory, *self._training.replica_state(), strict=strict)
+        else:
+            self._restart(str(directory), steps)
+
+    def save_dict(self, collective: bool) -> dict[str, Any] | None:
+        if collective and self.local in self._open:
+            return self.local.checkpoint_dict(*self._training.replica_state())
+        if dist.get_rank() == 0:
+            reason = "another training run has begun" if collective else "the ranks do not save it at the same step"
+            log.warning("this checkpoint lacks the outer optimizer and the other replicas, because %s", reason)
+        return None
+
+    def restore_dict(self, state: Mapping[str, Any] | None) -> None:
+        if state is None:
+            self._restart("the checkpoint", 0)
+        else:
+            self.local.load_checkpoint_dict(state, *self._training.replica_state())
+            self.unfinished = True
+
+    def _restart(self, source: str, steps: int) -> None:
+        log.warning(
+            "%s has no state of local steps: all replicas resume from rank 0's model, with a new outer optimizer",
+            source,
+        )
+        self.local.restart(steps)
+
+
+def warn_of_single_process(remedy: str) -> None:
+    log.warning("training runs in a single process, so nothing is exchanged and no outer step is taken: %s", remedy)

@@ -1,0 +1,43 @@
+"""`ReplicaState`: the state that differs between replicas under accelerate and the Hugging Face Trainer."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.compat.torch_files import load_pickled
+from kvstore.errors import CheckpointError
+
+VERSION = 2
+"""Of `state_dict`: {'version': 2, 'parts': their states by name}. Version 1 was {'bytes': a file of `torch.save`}."""
+
+
+class ReplicaState(NamedTensors):
+    """The optimizers, schedulers and gradient scaler of one replica, as one object for `LocalSteps.save_checkpoint`.
+
+    As `NamedTensors`, it is saved once for the replica, not by each of its processes. Files record the class's name.
+    """
+
+    def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:
+        self._parts = {f"optimizer {number}": part for number, part in enumerate(optimizers)}
+        if scaler is not None:  # replicas skip different steps, and their schedules with them
+            self._parts |= {f"scheduler {number}": part for number, part in enumerate(schedulers)} | {"scaler": scaler}
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"version": VERSION, "parts": {name: part.state_dict() for name, part in self._parts.items()}}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if "bytes" in state:
+            saved = load_pickled(io.BytesIO(state["bytes"].numpy()), "the optimizer state in local_steps.*.safetensors")
+        elif state.get("version") == VERSION:
+            saved = state["parts"]
+        else:
+            raise CheckpointError(
+                f"the replica's optimizer state has version {state.get('version')!r}, but this release reads up to "
+                f"version {VERSION}: upgrade gradkv"
+            )
+        for name, part in self._parts.items():
+            if name in saved:  # the scaler comes and goes with float16
+                part.load_state_dict(saved[name])

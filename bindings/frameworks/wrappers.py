@@ -1,0 +1,30 @@
+"""Looks inside the wrappers that frameworks put around a model."""
+
+from __future__ import annotations
+
+import sys
+
+from torch import nn
+
+
+def uncompiled(model: nn.Module) -> nn.Module:
+    """Return the module that `torch.compile` has wrapped, or else `model`."""
+    return getattr(model, "_orig_mod", model)
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the module inside DDP and `torch.compile`. `Accelerator.unwrap_model` may modify the wrapper."""
+    while isinstance(model := uncompiled(model), nn.parallel.DistributedDataParallel | nn.DataParallel):
+        model = model.module
+    return model
+
+
+def sharding_of(model: nn.Module) -> str | None:
+    """Return 'DeepSpeed', 'FSDP1' or 'FSDP2' if one of them manages the model."""
+    if type(uncompiled(model)).__module__.partition(".")[0] == "deepspeed":
+        return "DeepSpeed"
+    fsdp = sys.modules.get("torch.distributed.fsdp")  # slow to import, and whoever uses it has done so
+    for name, kind in (("FSDP1", "FullyShardedDataParallel"), ("FSDP2", "FSDPModule")):
+        if hasattr(fsdp, kind) and any(isinstance(module, getattr(fsdp, kind)) for module in model.modules()):
+            return name
+    return None

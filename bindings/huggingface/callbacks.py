@@ -1,0 +1,281 @@
+"""The two callbacks, which translate the Trainer's events into calls of a life cycle."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import math
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import torch
+
+from kvstore.bindings.accelerate import checks
+from kvstore.bindings.accelerate.internals import skip_initial_broadcast
+from kvstore.bindings.frameworks.compressor import Compressor, Group
+from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.frameworks.replica_state import ReplicaState
+from kvstore.bindings.huggingface.collectives import DeferredCollectives
+from kvstore.bindings.huggingface.internals import TrainerRun, find_trainer, has_callback
+from kvstore.bindings.torch.ddp.buckets import Patterns
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.store import Compression
+from kvstore.compression.policy import AUTO
+from kvstore.errors import ConfigError
+from kvstore.launchers.startup import TRAINING_UNFINISHED
+
+try:
+    from transformers import TrainerCallback
+except ImportError as error:
+    raise ImportError(
+        f"kvstore.bindings.huggingface needs transformers ({error}): pip install '.[huggingface]' in a clone",
+        name="transformers",
+    ) from error
+
+log = logging.getLogger("kvstore")
+
+Cycle = TypeVar("Cycle", bound=LifeCycle)
+
+
+class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
+    """Adds the state of a life cycle to the Trainer's checkpoints, and its metrics to the logs."""
+
+    def __init__(self, cycle: Cycle) -> None:
+        self._cycle = cycle
+        self._run: TrainerRun | None = None
+        self._saved: Path | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_run": None}
+
+    def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Make sure that the checkpoint has the callback's state, also if a Trainer saves in a way of its own."""
+        if self._run is None or args.save_only_model:
+            return
+        directory = self._run.checkpoint_dir
+        if args.should_save and not (directory / "trainer_state.json").exists():
+            log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
+        if self._saved != directory:
+            self._before_save()
+
+    def _extend(self, run: TrainerRun) -> None:
+        self._run, self._saved = run, None
+        run.before_save(self._before_save)
+        run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
+
+    def _before_save(self) -> None:
+        assert self._run is not None
+        if not self._run.trainer.args.save_only_model:
+            self._cycle.save(self._run.checkpoint_dir)
+        self._saved = self._run.checkpoint_dir
+
+    def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
+        """Add to each log of the training loss, and to the final summary if something was sent since the last log."""
+        if "loss" in logs or "train_loss" in logs:
+            metrics = interval.read(time.monotonic())
+            logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
+
+    def _close(self) -> None:
+        if self._run is not None:
+            self._run.close()
+        self._run = None
+
+
+class CompressionCallback(_Callback[Compressor]):
+    """Replaces the Trainer's all-reduce of gradients by a compressed one. In a single process it only logs a warning.
+
+    Args:
+        compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
+        process_group: a group of DDP's ranks for the hook, such as a gloo group, or a function that returns one when
+            training starts. None: DDP's own.
+    """
+
+    def __init__(
+        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), process_group: Group = None
+    ) -> None:
+        super().__init__(Compressor(compression_params, exempt, process_group))
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Register the hook, and load its state if the Trainer resumes.
+
+        Raises:
+            NotSupportedError: the model is not wrapped in DDP, for example under DeepSpeed, FSDP or DataParallel; or
+                this version of transformers lacks something that the callback needs.
+            ConfigError: DDP has a communication hook already, or several processes have no process group.
+        """
+        self._close()
+        run = TrainerRun.find(state)
+        if run is None:
+            raise ConfigError("CompressionCallback needs a Trainer: in a loop of your own, use codec_hook")
+        trainer = run.trainer
+        if has_callback(trainer, LocalStepsCallback):
+            raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")
+        checks.check_compression(trainer.accelerator, trainer.model_wrapped)
+        if self._cycle.start(Training(trainer.model_wrapped, args.device, checks.LAUNCH)):
+            if run.resumed_from is not None:
+                self._cycle.restore(run.resumed_from, state.global_step, strict=True)
+            self._extend(run)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Leave the Trainer as it was. The hook stays on the model, for the next call of `train`."""
+        self._close()
+
+
+class LocalStepsCallback(_Callback[LocalTraining]):
+    """Lets replicas train independently, and synchronizes their models every `sync_every` optimizer steps.
+
+    Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
+    Under `gradkv launch`, it is one worker with its own Trainer; frozen parameters are not compared then, so
+    load the same model on all workers. In a single process the callback only logs a warning.
+
+    Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
+
+    Args:
+        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`. `every` is an alias of `sync_every`.
+    """
+
+    def __init__(self, every: int | None = None, *, sync_every: int | None = None, **settings: Any) -> None:
+        super().__init__(LocalTraining(settings | {"every": every, "sync_every": sync_every}))
+        self._started = False
+        self._collectives: DeferredCollectives | None = None
+        self._before_finish: tuple[int, Path] | None = None
+        """The last step, and a directory with the replicas' state before they were merged at that step."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_started": False, "_collectives": None}
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Keep DDP from broadcasting the whole model at the start: `LocalSteps` sends only what differs."""
+        if (trainer := find_trainer(state)) is not None:
+            skip_initial_broadcast(trainer.accelerator, partial(has_callback, trainer, LocalStepsCallback))
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
+        """Join the job, and load this replica's state if the Trainer resumes.
+
+        Raises:
+            NotSupportedError: DeepSpeed, FSDP or model parallelism is enabled; or this version of transformers lacks
+                something that the callback needs.
+            KVStoreError: as `kvstore.bindings.torch.LocalSteps`.
+        """
+        self._close()
+        first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
+        if (run := TrainerRun.find(state)) is None:
+            log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
+            training = Training(model, torch.device("cpu"), checks.LAUNCH)
+        else:
+            checks.check_local_steps(run.trainer.accelerator, model)
+            training = Training(model, args.device, checks.LAUNCH, partial(_replica_state, run.trainer))
+        self._started = self._cycle.start(training, sync_frozen=args.world_size > 1)
+        if not self._started:
+            return
+        local = self._cycle.local
+        if args.world_size > 1:
+            TRAINING_UNFINISHED.set()  # no event tells a callback of an exception
+        elif first:
+            _warn_of_shared_gpus(args, local)
+        local.register_state(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
+        if run is not None:
+            if run.resumed_from is not None and not local.kvstore.replaces:
+                self._cycle.restore(run.resumed_from, state.global_step, strict=args.world_size > 1)
+            self._extend(run)
+            if args.world_size > 1:
+                self._collectives = DeferredCollectives(run, others.get("train_dataloader"), self._cycle.sync_every)
+            _warn_of_evaluation(args, state, self._cycle.sync_every)
+        if local.steps:  # the job resumed from a periodic checkpoint, or this worker replaces a lost one
+            state.global_step = local.steps
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Count the step, also one that the gradient scaler skipped. A round waits for the other replicas."""
+        if self._started:
+            self._cycle.step()
+        if self._run is not None:
+            if control.should_log or state.global_step % self._cycle.sync_every == 0:
+                self._flush()
+            if control.should_training_stop:
+                self._finish_resumably(self._run)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Synchronize after the last epoch, before the Trainer evaluates and saves."""
+        if self._run is not None and (control.should_training_stop or math.ceil(state.epoch) >= state.num_train_epochs):
+            self._finish_resumably(self._run)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Make sure that all processes have one model, and leave the Trainer as it was."""
+        if self._started:
+            self._cycle.finish()
+        # Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that argument.
+        if self._run is not None and (args.load_best_model_at_end or args.world_size == 1):
+            local = self._cycle.local
+            if not local.kvstore.checkpoints.workers_replaceable:  # a replacement worker takes no part in broadcasts
+                local.restart(local.steps)
+        TRAINING_UNFINISHED.clear()
+        self._close()
+
+    def _finish_resumably(self, run: TrainerRun) -> None:
+        """Merge the replicas. A checkpoint of this step gets the merged model, but resumes from the separate ones.
+
+        So training that was stopped and resumed equals training that was never stopped.
+        """
+        args, step = run.trainer.args, run.trainer.state.global_step
+        may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
+        if may_save and self._state_before_finish(step) is None:
+            run.output_dir.mkdir(parents=True, exist_ok=True)
+            directory = Path(run.enter_context(tempfile.TemporaryDirectory(prefix="_local-steps-", dir=run.output_dir)))
+            self._cycle.save(directory)
+            self._before_finish = step, directory
+        self._flush()
+        self._cycle.finish()
+
+    def _state_before_finish(self, step: int) -> Path | None:
+        return self._before_finish[1] if self._before_finish and self._before_finish[0] == step else None
+
+    def _before_save(self) -> None:
+        run = self._run
+        assert run is not None
+        self._flush()
+        if run.trainer.control.should_training_stop:  # by an evaluation, or a callback after ours
+            self._finish_resumably(run)
+        if (saved := self._state_before_finish(run.trainer.state.global_step)) is None:
+            super()._before_save()
+            return
+        self._saved = run.checkpoint_dir
+        self._saved.mkdir(parents=True, exist_ok=True)
+        for file in saved.iterdir():
+            file.replace(self._saved / file.name)
+
+    def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
+        if "train_loss" in logs:  # the final summary includes the last round
+            self._flush()
+            self._cycle.finish()
+        super()._add_metrics(interval, logs)
+
+    def _flush(self) -> None:
+        if self._collectives is not None:
+            self._collectives.flush()
+
+
+def _replica_state(trainer: Any) -> list[ReplicaState]:
+    return [ReplicaState([trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)]
+
+
+def _warn_of_shared_gpus(args: Any, local: LocalSteps) -> None:
+    with contextlib.suppress(ConfigError):  # workers that were started by hand have no local rank
+        if getattr(args, "n_gpu", 0) > 1 and local.kvstore.local_rank > 0:
+            log.warning(
+                "several workers on this machine each use all %d GPUs: launch them with --gpus-per-worker 1", args.n_gpu
+            )
+
+
+def _warn_of_evaluation(args: Any, state: Any, sync_every: int) -> None:
+    between_rounds = args.eval_strategy == "epoch" or (args.eval_strategy == "steps" and state.eval_steps % sync_every)
+    if args.metric_for_best_model is not None and between_rounds:
+        log.warning(
+            "replicas differ between rounds, so %r does not describe one model: set eval_steps to a multiple of "
+            "sync_every, %d", args.metric_for_best_model, sync_every,
+        )  # fmt: skip

@@ -1,0 +1,39 @@
+"""The files in `stored/` load in every later release. `tests/resume` has whole checkpoints, also of older formats."""
+
+from pathlib import Path
+
+import pytest
+
+from kvstore.errors import CheckpointError
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
+from kvstore.bindings.frameworks.replica_state import ReplicaState  # noqa: E402
+from kvstore.bindings.torch.checkpoint.serialize import load_states  # noqa: E402
+
+STORED = Path(__file__).with_name("stored")
+
+
+def test_a_hook_file_of_version_1_loads(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    compressor = Compressor({"type": "topk", "ratio": 0.5})
+    compressor.restore(STORED, 0, strict=True)
+    (state,) = compressor.save_dict(collective=False)
+    assert state["parameters"]["weight"]["round"] == 3
+    assert state["memory"]["weight/0"]["residual"].tolist() == [1, 0, 2, 0]
+
+
+def test_a_replica_state_of_version_2_loads():
+    weight, scaler = torch.nn.Parameter(torch.zeros(2)), torch.amp.GradScaler("cpu")
+    optimizer = torch.optim.SGD([weight], 1.0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 1.0)
+    load_states(ReplicaState([optimizer], [scheduler], scaler), STORED / "replica_state_v2.safetensors")
+    assert optimizer.state[weight]["momentum_buffer"].tolist() == [1, 2]
+    assert (optimizer.param_groups[0]["lr"], scheduler.last_epoch, scaler.get_scale()) == (0.25, 1, 8)
+
+
+def test_a_later_replica_state_is_refused():
+    with pytest.raises(CheckpointError, match=r"has version 3.*upgrade gradkv"):
+        ReplicaState([], [], None).load_state_dict({"version": 3})
