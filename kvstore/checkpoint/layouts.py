@@ -165,20 +165,23 @@ def find_checkpoint(path: str | Path) -> Source:
 
 
 def is_scratch(checkpoint: Checkpoint, key: Key) -> bool:
-    """Whether a binding only used this key to broadcast a tensor. Its value may be zeros, and is never needed again."""
-    return isinstance(key, str) and key.startswith(BROADCAST) and not checkpoint.steps.get(key)
+    """Whether a binding only used this key for a broadcast or for per-step flags. Its value is never needed again."""
+    if not (isinstance(key, str) and key.startswith(BROADCAST)):
+        return False
+    return key.startswith(f"{BROADCAST}flags/") or not checkpoint.steps.get(key)
 
 
 def read_for_resume(source: Source) -> Checkpoint:
     """Read what a resumed job starts from. Of a saved file, that is what a periodic checkpoint would hold."""
     checkpoint = source.read()
+    checkpoint.arrays = {key: arrays for key, arrays in checkpoint.arrays.items() if not is_scratch(checkpoint, key)}
     for key, arrays in list(checkpoint.arrays.items()) if isinstance(source, SavedFile) else ():
         only_sums = checkpoint.holds_sums(key)
         for name in [name for name in arrays if name.startswith(SERVER_INCREMENTS) or (only_sums and name != UNSENT)]:
             del arrays[name]
         # A dense key that was pushed stays even without arrays: restoring it tells the servers its round offset.
         pushed = checkpoint.rounds.get(key) and key not in checkpoint.tables
-        if not (arrays or pushed) or is_scratch(checkpoint, key):
+        if not (arrays or pushed):
             del checkpoint.arrays[key]
     return checkpoint
 

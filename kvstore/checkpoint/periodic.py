@@ -43,7 +43,7 @@ PAUSE_BUDGET = 60.0
 
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
-_REGISTERED = re.compile(r"([0-9]+/)?kept state [0-9]+")  # in this layout, registered state is stored as keys
+_REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # in this layout, registered state is stored as keys
 CHUNKS, _RUN = "chunks", "run"  # in the `extra` of a part
 
 

@@ -200,6 +200,7 @@ def _keys_to_restore(source: Source, checkpoint: Checkpoint, keys: Mapping[Key, 
     """Return the store's keys that the checkpoint must have, and drop from it those that do not matter."""
     for key in [key for key in checkpoint.arrays if key not in keys and is_scratch(checkpoint, key)]:
         del checkpoint.arrays[key]
+        checkpoint.steps.pop(key, None)
     if isinstance(source, SavedFile):
         return {key: keys[key] for key in keys if key in checkpoint.arrays or not is_scratch(checkpoint, key)}
     # A periodic checkpoint leaves out keys that were never pushed, and the values of sums of gradients.

@@ -55,6 +55,7 @@ class RegisteredState:
         Raises:
             ParameterError: one has no `state_dict`. CheckpointError: the checkpoint has another object's state.
         """
+        trained = self._parameters.names.keys()
         for stateful in objects:
             if not hasattr(stateful, "state_dict"):
                 raise refused("register_state", type(stateful).__name__, "objects with state_dict and load_state_dict")
@@ -62,24 +63,28 @@ class RegisteredState:
             if isinstance(stateful, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 stateful = getattr(stateful, "wrapped", stateful)
-            elif isinstance(stateful, torch.nn.Module) and self._parameters.names.keys() & map(
-                id, stateful.parameters()
-            ):
-                if not _buffers(stateful):
+            elif isinstance(stateful, torch.nn.Module) and trained & map(id, stateful.parameters()):
+                if not _buffers(stateful, self._parameters):
                     continue
-                stateful, label = NamedTensors(partial(_buffers, stateful)), "the model's buffers"
-            self._register(stateful, label)
+                stateful, label = NamedTensors(partial(_buffers, stateful, self._parameters)), "the model's buffers"
+            index = len(self.objects)
+            self.objects.append(stateful)
+            self._register(str(index), stateful, label, self._replicated, partial(self._serialize_periodic, index))
 
-    def _register(self, stateful: Any, label: str) -> None:
-        store, index = self._store, len(self.objects)
-        name = f"{self._prefix}kept state {index}"
-        self.objects.append(stateful)
-        restore, periodic = partial(deserialize_into, stateful), partial(self._serialize_periodic, index)
-        entry = Entry(label, self._replicated, partial(serialize, stateful), restore)
-        entry.serialize_periodic = periodic if self._checkpoints.periodic else None
+    def add_per_rank(self, name: str, stateful: Any) -> None:
+        """Register an object of which each rank has its own state. It is identified by `name`, not by its order."""
+        self._register(name, stateful, name, False, partial(serialize, stateful))
+
+    def _register(
+        self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
+    ) -> None:
+        store, name, restore = self._store, f"{self._prefix}kept state {name}", partial(deserialize_into, stateful)
+        entry = Entry(label, replicated, partial(serialize, stateful), restore)
+        if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
+            entry.serialize_periodic = periodic
         self._entries.append(entry)
         data = self._checkpoints.register(name, entry)
-        if self._replicated and (store.joined_at or self._checkpoints.resuming):
+        if replicated and (store.joined_at or self._checkpoints.resuming):
             data = broadcast_bytes(store, data)
         if data is not None:
             source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
@@ -202,7 +207,7 @@ def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:
     return {name: b for name, b in module.named_buffers() if (name in state or id(b) in saved) and has_elements(b)}
 
 
-def _buffers(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Return those of `persistent_buffers` that the store's checkpoints have: the ones that keep their names."""
-    state = module.state_dict()
-    return {name: buffer for name, buffer in persistent_buffers(module).items() if name in state}
+def _buffers(module: torch.nn.Module, parameters: Parameters) -> dict[str, torch.Tensor]:
+    """Return those of `persistent_buffers` that the store's checkpoints have: not renamed, and not excluded."""
+    state, excluded = module.state_dict(), set(map(id, parameters.excluded.values()))
+    return {name: b for name, b in persistent_buffers(module).items() if name in state and id(b) not in excluded}

@@ -102,6 +102,30 @@ def test_state_that_does_not_fit_changes_nothing(make_job, tmp_path):
     assert make_job(2).parallel(partial(work, rule=torch.optim.Adam, value=2.0)) == [[2, 2, 2]] * 2
 
 
+def test_each_rank_gets_its_own_state_back_beside_a_replicated_model(make_job, tmp_path):
+    from kvstore.bindings.torch import DistributedOptimizer
+    from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+
+    def work(kv, value):
+        weight, own = torch.ones(3, requires_grad=True), torch.tensor(value + kv.rank)
+        optimizer = DistributedOptimizer(torch.optim.SGD([weight], lr=0.1), kvstore=kv)
+        optimizer._stepping.registered_state.add_per_rank("own", NamedTensors(lambda: {"own": own}))
+        while kv.round < 3:
+            weight.sum().backward()
+            optimizer.step()
+            wait_for_snapshot(kv)
+        kv.save(tmp_path / "saved")
+        return own.item()
+
+    (directory := tmp_path / "periodic").mkdir()
+    make_job(2, snapshot_dir=str(directory), snapshot_every=2).parallel(partial(work, value=10))
+    for path in (tmp_path / "saved", directory):
+        assert make_job(2, resume=find_starting_point("", str(path)).resume).parallel(partial(work, value=0)) == [
+            10,
+            11,
+        ]
+
+
 def test_a_file_of_version_2_opens(make_job):
     """It holds step 7 of `train` on one worker."""
     ((*_, expected),) = make_job().parallel(partial(train, way="DistributedOptimizer"))

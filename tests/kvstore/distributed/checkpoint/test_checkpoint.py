@@ -61,6 +61,23 @@ def test_a_saved_job_goes_on_with_other_servers_as_if_uninterrupted(make_job: Ma
             np.testing.assert_array_equal(got[key], want[key])
 
 
+def test_a_store_needs_no_key_for_saved_flags(make_job: MakeJob, tmp_path: Path) -> None:
+    def save(store: DistStore) -> Any:
+        begin(store)
+        store.init("broadcast/flags/0", np.zeros(2, bool))
+        store.pushpull("broadcast/flags/0", np.ones(2, bool))
+        weights = step(store)["w"]
+        store.save(tmp_path / "job")
+        return weights
+
+    def load(store: DistStore) -> Any:
+        begin(store)
+        store.load(tmp_path / "job")
+        return store.pull("w")
+
+    np.testing.assert_array_equal(make_job(2).parallel(save)[0], make_job(1).parallel(load)[0])
+
+
 def test_a_smaller_job_says_whose_unsent_gradient_is_lost(
     make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
