@@ -53,6 +53,11 @@ class Adapter(Protocol):
         """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
 
 
+def start_timeout(config: Config) -> float:
+    """Return how many seconds processes wait for each other before they have joined the job."""
+    return max(config.timeout, config.join_timeout or 0.0)
+
+
 def read_place(environment: Mapping[str, str], names: tuple[str, ...]) -> Place:
     """Read the fields of `Place` from these variables. Raises ConfigError: one is missing or is not a number."""
     if missing := [name for name in names if not environment.get(name)]:
@@ -91,7 +96,8 @@ def wait_for_scheduler(read_job: Callable[[], Job], timeout: float) -> Job:
             if time.monotonic() > deadline:
                 raise JoinError(
                     f"the scheduler, which rank 0 starts, cannot be reached at {address[0]}:{address[1]} ({error}). "
-                    "Check rank 0's output and the firewall; DMLC_PS_ROOT_PORT selects the port"
+                    "Check rank 0's output and the firewall; DMLC_PS_ROOT_PORT selects the port, and "
+                    "KVSTORE_JOIN_TIMEOUT allows more time"
                 ) from error
             time.sleep(RETRY)
         else:

@@ -12,12 +12,14 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
-from kvstore.config import Config
+from kvstore.config import Config, read_config
 from kvstore.errors import JoinError
+from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
-from kvstore.launchers.place import RETRY, SHARED, Job, Place, wait_for_scheduler
+from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wait_for_scheduler
 from kvstore.launchers.torchrun import random_job
 
 _MEETINGS: Counter[str] = Counter()
@@ -37,14 +39,15 @@ def node_name() -> str:
 class Rendezvous:
     """Processes tell each other one JSON value. All of them hold their meetings on a topic in the same order."""
 
-    def __init__(self, topic: str, value: Any) -> None:
-        """Publish this process's value, without waiting."""
-        from torch.distributed import PrefixStore, distributed_c10d, get_rank
+    def __init__(self, topic: str, value: Any, timeout: float | None = None) -> None:
+        """Publish this process's value. Waits only for rank 0, which must take part. Raises JoinError."""
+        from torch.distributed import PrefixStore, distributed_c10d, get_rank, get_world_size
 
         _MEETINGS[topic] += 1
-        prefix = f"gradkv/{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}/{topic}/{_MEETINGS[topic]}"
         self._topic = topic
-        self.store = PrefixStore(prefix, distributed_c10d._get_default_store())
+        store = PrefixStore(f"gradkv/{topic}/{_MEETINGS[topic]}", distributed_c10d._get_default_store())
+        timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
+        self.store = PrefixStore(attempt_name(store, topic, get_rank(), get_world_size(), timeout), store)
         self.store.set(str(get_rank()), json.dumps(value))
 
     def values(self, ranks: Sequence[int], timeout: float) -> list[Any]:
@@ -64,9 +67,26 @@ class Rendezvous:
         return [name for name in names if not self.store.check([name])]
 
 
-def introduce() -> Rendezvous:
+def introduce(timeout: float | None = None) -> Rendezvous:
     """Say where this process runs. Every process calls it once for each job, also those that will not be workers."""
-    return Rendezvous("kvstore.create", [node_name(), socket.gethostname()])
+    return Rendezvous("kvstore.create", [node_name(), socket.gethostname()], timeout)
+
+
+def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = None, backend: str | None = None) -> Any:
+    """Create a process group for each list of ranks, and return that of this process. Every process calls it.
+
+    PyTorch names a group's keys in the store by the group's number. After a restart by torchrun, a rank that is early
+    would read the address that a peer had before. So these groups get a store of this attempt. Raises JoinError.
+    """
+    from torch.distributed import distributed_c10d, group, new_subgroups_by_enumeration
+
+    groups, world = distributed_c10d._world.pg_map, group.WORLD
+    before = groups[world]
+    groups[world] = before[0], Rendezvous("new_subgroups", None).store
+    try:
+        return new_subgroups_by_enumeration([list(members) for members in ranks], timeout, backend)[0]
+    finally:
+        groups[world] = before
 
 
 class ProcessGroup:
@@ -95,7 +115,10 @@ class ProcessGroup:
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
         if self._meeting.missing([self._entry], timeout):
-            raise JoinError(f"the first worker started no scheduler within {timeout:g} s: check its output")
+            raise JoinError(
+                f"the first worker started no scheduler within {timeout:g} s: check its output. KVSTORE_JOIN_TIMEOUT "
+                "allows more time"
+            )
 
         def read_job() -> Job:
             job = json.loads(self._meeting.store.get(self._entry))

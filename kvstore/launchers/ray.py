@@ -12,7 +12,7 @@ import threading
 
 from kvstore.config import environment_of, read_config
 from kvstore.launchers.machine import free_local_rank
-from kvstore.launchers.place import Job, Place, scheduler_address
+from kvstore.launchers.place import Job, Place, scheduler_address, start_timeout
 from kvstore.launchers.supervised import Share, Supervised
 
 MAX_RESTARTS = 10
@@ -69,7 +69,7 @@ class Services:
         self._supervised = Supervised(
             {**self._job, "job": secrets.token_hex(8), "max_restarts": restarts},
             Share(scheduler=True, servers=tuple(range(config.num_servers))),
-            max(config.timeout, config.join_timeout or 0.0),
+            start_timeout(config),
         )
         # The next scheduler takes the same port, where remaining workers of this job learn that it is over.
         self._job["root_port"] = self._supervised.settings["root_port"]

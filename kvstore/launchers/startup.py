@@ -18,6 +18,7 @@ from typing import Any
 
 from kvstore.config import ENVIRONMENT, REQUIRED, Config, environment_of, read_config
 from kvstore.launchers.place import SHARED, Adapter, Job, scheduler_address
+from kvstore.launchers.place import start_timeout as start_timeout  # TEMPORARY
 from kvstore.launchers.process_group import ProcessGroup, introduce, rank_and_size
 from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.slurm import Slurm
@@ -55,7 +56,8 @@ def launched_job(settings: dict[str, Any], *, gossip: bool = False) -> Iterator[
     """
     adapter, (_, processes) = find_adapter(os.environ), rank_and_size() or (0, 0)
     if processes > (0 if adapter is None else adapter.place.workers):  # Lightning and `spawn` start their own
-        adapter = ProcessGroup(introduce(), range(processes), start_timeout(read_config(os.environ, (), **settings)))
+        timeout = start_timeout(read_config(os.environ, (), **settings))
+        adapter = ProcessGroup(introduce(timeout), range(processes), timeout)
     if adapter is None:
         yield
         return
@@ -79,11 +81,6 @@ def separate_job(adapter: Adapter, settings: Mapping[str, Any]) -> Iterator[Conf
             os.environ, REQUIRED, **{**settings, **job}, worker_id=place.rank, local_rank=place.local_rank
         )
         on_failure.pop_all()
-
-
-def start_timeout(config: Config) -> float:
-    """Return how many seconds processes wait for each other before they have joined the job."""
-    return max(config.timeout, config.join_timeout or 0.0)
 
 
 def _start(

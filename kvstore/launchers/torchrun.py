@@ -6,15 +6,15 @@ import json
 import secrets
 from collections.abc import Mapping
 from datetime import timedelta
-from functools import cache
 from typing import Any
 
 from kvstore.config import Config
 from kvstore.errors import JoinError
+from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.place import SHARED, Job, read_place, wait_for_scheduler
 
 _VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR")
-_KEY = "gradkv"
+_STORE: list[Any] = []  # kept open, since some versions of PyTorch host it in rank 0
 
 
 class Torchrun:
@@ -31,25 +31,26 @@ class Torchrun:
 
     def publish(self, job: Job, config: Config, timeout: float) -> None:
         public = job | {"secret": ""} if config.secret else job  # anyone who reaches the store can read it
-        open_store(timeout).set(_KEY, json.dumps(public))
+        open_store(timeout).set("job", json.dumps(public))
 
     def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
         store = open_store(timeout)
 
         def read_job() -> Job:
             try:
-                job = json.loads(store.get(_KEY))
+                job = json.loads(store.get("job"))
             except RuntimeError as error:
                 raise JoinError(
-                    f"rank 0 did not start a scheduler within {timeout:g} s: did it call kvstore.create?"
+                    f"rank 0 did not start a scheduler within {timeout:g} s: check its output. KVSTORE_JOIN_TIMEOUT "
+                    "allows more time"
                 ) from error
             return {name: job[name] for name in SHARED}
 
-        return wait_for_scheduler(read_job, timeout)  # after a restart the store names the old scheduler for a moment
+        return wait_for_scheduler(read_job, timeout)
 
     def is_first_on_machine(self, job: Job, timeout: float) -> bool:
         # Under `torchrun --virtual-local-rank` every worker has local rank 0.
-        return self.place.local_rank == 0 and open_store(timeout).add(f"{_KEY}/{job['job']}/{self.place.host}", 1) == 1
+        return self.place.local_rank == 0 and open_store(timeout).add(f"{job['job']}/{self.place.host}", 1) == 1
 
 
 def random_job(config: Config) -> Job:
@@ -57,12 +58,18 @@ def random_job(config: Config) -> Job:
     return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}
 
 
-@cache  # which also keeps it open: some versions of PyTorch host it in rank 0
 def open_store(timeout: float) -> Any:
-    """Return torchrun's store. Raises JoinError if it does not answer."""
-    from torch.distributed import rendezvous
+    """Return this attempt's part of torchrun's store. Raises JoinError if it, or rank 0, does not answer."""
+    from torch.distributed import PrefixStore, rendezvous
 
-    try:
-        return next(rendezvous("env://", timeout=timedelta(seconds=timeout)))[0]
-    except RuntimeError as error:
-        raise JoinError(f"torchrun's store at MASTER_ADDR and MASTER_PORT does not respond: {error}") from error
+    if not _STORE:
+        try:
+            store, rank, size = next(rendezvous("env://", timeout=timedelta(seconds=timeout)))
+        except RuntimeError as error:
+            raise JoinError(
+                f"torchrun's store at MASTER_ADDR and MASTER_PORT did not respond within {timeout:g} s "
+                f"(KVSTORE_JOIN_TIMEOUT): {error}"
+            ) from error
+        store = PrefixStore("gradkv", store)
+        _STORE.append(PrefixStore(attempt_name(store, "kvstore.create", rank, size, timeout), store))
+    return _STORE[0]

@@ -1,0 +1,74 @@
+"""Gives the processes of one attempt a common name, under which they find no keys of an earlier attempt.
+
+torchrun's store outlives a restart, and no variable identifies the attempt: each agent counts only the restarts that
+its own workers caused. So rank 0 draws a random name. To tell it from an old one, every other rank takes a ticket from
+a counter in the store, and rank 0 publishes the name together with the last ticket that it has seen. Only a rank 0 that
+is alive can have seen a new ticket. This needs no collective, so it also works if some ranks do not take part.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import secrets
+import threading
+import time
+from typing import Any
+
+from kvstore.errors import JoinError
+
+POLL = 0.02
+LONGEST_POLL = 1.0
+"""Seconds between two looks at the store. Rank 0 slows down while it waits for ranks that may never come."""
+
+
+def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -> str:
+    """Return the name that rank 0 draws in this call. Rank 0 returns at once, and answers the others in a thread.
+
+    `store` is a `torch.distributed.Store` with a prefix for this call, and `topic` names the call in errors.
+    Raises JoinError if rank 0 has not called within `timeout` seconds.
+    """
+    if rank == 0:
+        name = secrets.token_hex(8)
+        if size > 1:
+            _Announcer(store, name, size - 1).start()
+        return name
+    ticket, deadline = store.add("tickets", 1), time.monotonic() + timeout
+    while True:
+        seen, name = store.get("name").decode().split() if store.check(["name"]) else ("0", "")
+        if int(seen) >= ticket:
+            store.add(f"informed/{name}", 1)
+            return name
+        if time.monotonic() >= deadline:
+            raise JoinError(
+                f"rank 0 did not call {topic} within {timeout:g} s: call it in every process. KVSTORE_JOIN_TIMEOUT "
+                "allows more time"
+            )
+        time.sleep(POLL)
+
+
+class _Announcer(threading.Thread):
+    """Publishes the name again after each new ticket, until so many other ranks know it or the process exits."""
+
+    def __init__(self, store: Any, name: str, others: int) -> None:
+        super().__init__(name="gradkv-attempt", daemon=True)
+        # A store serves one call at a time, and the main thread may block in it. Older PyTorch cannot clone one.
+        self._store = store.clone() if hasattr(store, "clone") else store
+        self._attempt, self._others = name, others
+        self._exiting = threading.Event()
+        atexit.register(self._end)  # a thread that returns from PyTorch during the interpreter's exit aborts it
+
+    def run(self) -> None:
+        store, seen, began = self._store, 0, time.monotonic()
+        del self._store  # it is closed when the thread ends
+        with contextlib.suppress(RuntimeError):  # the store is gone, which the other ranks notice themselves
+            while store.add(f"informed/{self._attempt}", 0) < self._others:
+                if (tickets := store.add("tickets", 0)) > seen:
+                    seen = tickets
+                    store.set("name", f"{seen} {self._attempt}")
+                if self._exiting.wait(min(max(POLL, (time.monotonic() - began) / 20), LONGEST_POLL)):
+                    return
+
+    def _end(self) -> None:
+        self._exiting.set()
+        self.join(LONGEST_POLL)
