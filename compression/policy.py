@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from functools import cache
+from functools import cache, partial
 from types import MappingProxyType
 from typing import Any
 
@@ -18,6 +18,7 @@ from kvstore.compression.codec import Codec, Context, Params, parameter_error
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.encoder import KeyEncoder
+from kvstore.compression.kernels.compiling import at_first_compilation
 from kvstore.compression.kernels.threads import thread_count
 from kvstore.compression.registry import (
     Setting,
@@ -40,8 +41,6 @@ AUTO: Mapping[str, object] = MappingProxyType({"type": "auto"})
 """About two bits per element in both directions, for any optimizer."""
 _ANY_SIZE = 2**62
 _ELEMENTS = 16384  # in the arrays of a warm-up: enough to reach every kernel
-SILENT = 3.0
-"""After this many seconds of compiling kernels, the user is told why nothing happens."""
 
 log = logging.getLogger(__name__)
 
@@ -135,23 +134,17 @@ class CompressionPolicy:
 def warm_up(policy: CompressionPolicy | None, announce: bool = False) -> None:
     """Compile what the setting's codecs run, or load it from the cache, so that no push has to wait for it.
 
-    `announce`: log a line if this takes long, as it does the first time. One process of a job should.
+    `announce`: log a line if a kernel is not in the cache. One process of a job should.
     """
     if policy is None:
         return
-    text = "compiling compression kernels; this takes up to a minute on first use"
     thread_count()  # refuses a wrong setting before the first push
-    notice = threading.Timer(SILENT, log.warning, [text])
-    notice.daemon = True
-    if announce:
-        notice.start()
-    try:
+    notice = partial(log.warning, "compiling compression kernels; this takes up to a minute on first use")
+    with at_first_compilation(notice) if announce else nullcontext():
         for params in policy.all_params():
             _run_once(params)
             if params.pull != "none":
                 _run_once(params.pull)
-    finally:
-        notice.cancel()
 
 
 @cache

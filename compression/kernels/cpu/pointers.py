@@ -24,6 +24,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from kvstore.compression.kernels.compiling import compilation_begins
 from kvstore.errors import ArrayError
 
 # numba's own type hints describe calls from Python, so everything from numba is typed Any here. numba ignores our
@@ -34,6 +35,7 @@ carray, float32, uint8, uint32, uint64 = _numba.carray, _numba.float32, _numba.u
 types = _numba.types
 intrinsic: Callable[[Callable[..., Any]], Any] = importlib.import_module("numba.extending").intrinsic
 _caching: Any = importlib.import_module("numba.core.caching")
+_event: Any = importlib.import_module("numba.core.event")
 
 KERNELS = "kvstore.compression.kernels"  # the package whose functions and constants are compiled into each other
 _IMPORT = re.compile(r"^from ([\w.]+) import (\([^)]*|.*)", re.MULTILINE)
@@ -113,6 +115,20 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
             super().save_overload(signature, compiled)
         except Exception as error:
             _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
+
+
+class _Compilations(_event.Listener):  # type: ignore[misc]
+    """numba tells it of each function that it compiles, and not of those that it loads."""
+
+    def on_start(self, event: Any) -> None:
+        if str(event.data["dispatcher"].py_func.__module__).startswith(KERNELS):
+            compilation_begins()
+
+    def on_end(self, event: Any) -> None:
+        pass
+
+
+_event.register("numba:compile", _Compilations())
 
 
 def jit(function: Callable[..., Any]) -> Any:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import importlib
 import json
-import logging
 import os
 import subprocess
 import sys
-import threading
 
 import pytest
 
@@ -81,19 +80,17 @@ def test_nothing_is_compiled_after_a_warm_up() -> None:
     assert found == {setting: [{}, True] for setting in SETTINGS}
 
 
-def test_the_user_is_told_why_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
-    told, compiled = threading.Event(), list[bool]()
-
-    class Handler(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            told.set()
-
-    handler = Handler()
-    policy_module.log.addHandler(handler)
-    monkeypatch.setattr(policy_module, "SILENT", 0.0)
-    monkeypatch.setattr(policy_module, "_run_once", lambda params: compiled.append(told.wait(10)))
-    try:
+def test_the_user_is_told_of_compilation_but_not_of_loading(tmp_path, monkeypatch, caplog):
+    pointers = pytest.importorskip("kvstore.compression.kernels.cpu.pointers")
+    (tmp_path / "kernel.py").write_text("def twice(x):\n    return 2 * x\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(pointers, "fingerprint", lambda module: "0")
+    monkeypatch.setattr(pointers, "KERNELS", "kernel")
+    twice = importlib.import_module("kernel").twice
+    monkeypatch.setattr(policy_module, "_run_once", lambda params: [pointers.jit(twice)(x) for x in (1, 1.0)])
+    lines = []
+    for _ in ("first run", "later run"):
+        caplog.clear()
         warm_up(CompressionPolicy.parse({"type": "2bit"}), announce=True)
-    finally:
-        policy_module.log.removeHandler(handler)
-    assert compiled == [True]
+        lines.append(caplog.text.count("compiling compression kernels"))
+    assert lines == [1, 0]
