@@ -29,7 +29,7 @@ from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.store import KVStore
 
 OLDEST = (0, 4, 30)
-_ADVICE = "run pip install '.[jax]' in a clone of the repository to install compatible versions"
+_ADVICE = "run pip install --upgrade jax optax to install compatible versions"
 try:
     import jax
     import jax.numpy as jnp

@@ -16,9 +16,7 @@ from pathlib import Path
 try:
     from cffi import FFI, VerificationError
 except ModuleNotFoundError as missing:
-    raise ImportError(
-        "the C API requires cffi: run pip install '.[capi]' in a clone of the repository", name="cffi"
-    ) from missing
+    raise ImportError("the C API requires cffi: pip install cffi setuptools", name="cffi") from missing
 
 HEADER = Path(__file__).with_name("kvstore.h")
 

@@ -19,9 +19,7 @@
 try:
     import torch as _torch  # noqa: F401
 except ModuleNotFoundError as error:
-    raise ImportError(
-        "kvstore.bindings.torch requires PyTorch: run pip install '.[torch]' in a clone of the repository", name="torch"
-    ) from error
+    raise ImportError("kvstore.bindings.torch requires PyTorch: pip install torch", name="torch") from error
 
 from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook

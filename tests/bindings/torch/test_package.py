@@ -21,9 +21,7 @@ def test_import_without_torch_names_the_extra() -> None:
     done = run(f"{WITHOUT_TORCH}import kvstore.bindings.torch", ROOT)
     assert done.returncode == 1
     last = done.stderr.strip().splitlines()[-1]
-    assert last == (
-        "ImportError: kvstore.bindings.torch requires PyTorch: run pip install '.[torch]' in a clone of the repository"
-    )
+    assert last == ("ImportError: kvstore.bindings.torch requires PyTorch: pip install torch")
 
 
 def test_exports() -> None:
