@@ -29,8 +29,10 @@ import os
 from dataclasses import dataclass
 from typing import Any
 
+from kvstore.config import read_config
 from kvstore.errors import JoinError
 from kvstore.launchers.machine import this_machine
+from kvstore.launchers.place import start_timeout
 from kvstore.launchers.ray import Services
 
 try:
@@ -42,14 +44,11 @@ try:
 
     _ = Backend.has_replica_groups  # older versions lack this attribute
 except (ImportError, AttributeError) as error:
-    text = (
-        f"kvstore.bindings.ray needs Ray Train 2.56 or later ({error}): run pip install '.[ray]' in a clone of the "
-        "repository"
-    )
+    text = f"kvstore.bindings.ray needs Ray Train 2.56 or later ({error}): pip install 'ray[train]>=2.56'"
     raise ImportError(text) from error
 
 PATIENCE = 180.0
-"""The timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
+"""The least timeout, in seconds, for Ray to start the actor and for the actor to start the scheduler."""
 
 
 class Job:
@@ -68,10 +67,14 @@ class Job:
         Raises:
             JoinError: the scheduler did not start.
         """
+        timeout = max(PATIENCE, start_timeout(read_config(os.environ, ())))
         try:
-            os.environ.update(ray.get(self._services.enter.remote(rank, this_machine()), timeout=PATIENCE))
+            os.environ.update(ray.get(self._services.enter.remote(rank, this_machine()), timeout=timeout))
         except GetTimeoutError as error:
-            raise JoinError(f"Ray did not start the scheduler's actor within {PATIENCE:g} s", rank=rank) from error
+            raise JoinError(
+                f"Ray did not start the scheduler's actor within {timeout:g} s (KVSTORE_JOIN_TIMEOUT allows more time)",
+                rank=rank,
+            ) from error
 
 
 @dataclass

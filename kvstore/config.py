@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import re
+import sys
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
@@ -21,11 +22,13 @@ from kvstore.terms import Limits, OnStale, Role
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
 
 log = logging.getLogger("kvstore")
-Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=1e9)]
+LONGEST = 1e9
+Positive: TypeAlias = Annotated[float, msgspec.Meta(gt=0, le=LONGEST)]
 Duration: TypeAlias = Annotated[Positive, SECONDS.meta]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1024), BYTES.meta]
 SHORTEST_SECRET = 16
 DEFAULT_CREDIT = 12 << 20
+DEFAULT_PEER_TIMEOUT = 1800.0
 LONG_MESSAGE = 1 << 30
 """Messages of up to this many bytes are always accepted, since processes may differ in their `message_bytes`."""
 LEVELS = ("debug", "info", "warning", "error", "critical")
@@ -74,6 +77,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat: seconds between heartbeats.
     dead_after: seconds without a heartbeat after which a disconnected process is considered dead.
     timeout: seconds that an operation waits while no transfer makes progress.
+    peer_timeout: seconds that an operation waits for workers that are alive and busy, if that is more than `timeout`.
+        Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
     join_timeout: seconds to wait at startup for the other processes, once the scheduler has answered. Default:
         `timeout`.
     retry: seconds after which a gossip worker resends an unanswered request. Pushes and pulls are resent only after a
@@ -125,6 +130,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     heartbeat: Duration = 1.0
     dead_after: Duration = 30.0
     timeout: Duration = 60.0
+    peer_timeout: Duration | None = None
     join_timeout: Duration | None = None
     retry: Duration = 5.0
     chunk_elements: Annotated[int, msgspec.Meta(ge=64, le=1 << 26, multiple_of=64), ELEMENTS.meta] = 262_144
@@ -241,6 +247,8 @@ def read_config(
         if environment.get(variable, "").strip() or (name == "secret" and environment.get(variable))
     }
     values.update((_field_of(name), value) for name, value in settings.items() if value is not None)
+    if "timeout" not in values:
+        values.setdefault("peer_timeout", _process_group_timeout() or DEFAULT_PEER_TIMEOUT)
     missing = [name for name in required if name not in values]
     if missing:
         listed = "\n".join(f"  {ENVIRONMENT[name]}  (or keyword {name}=)" for name in missing)
@@ -255,6 +263,17 @@ def read_config(
     config = convert_parameters(Config, values, "a distributed store", ENVIRONMENT, renamed)
     _check(config, gossip=required == REQUIRED_FOR_GOSSIP)
     return config
+
+
+def _process_group_timeout() -> float | None:
+    """Return the seconds for which the collectives of PyTorch's default process group wait, if there is one."""
+    dist = sys.modules.get("torch.distributed")
+    if not (dist and dist.is_available() and dist.is_initialized()):
+        return None
+    group = dist.group.WORLD
+    options = (getattr(group._get_backend(device), "options", None) for device in group._device_types)
+    timeouts = [found._timeout.total_seconds() for found in options if hasattr(found, "_timeout")]
+    return min(max(timeouts, default=0.0), LONGEST) or None
 
 
 def role_in(environment: Mapping[str, str]) -> str:

@@ -8,7 +8,7 @@
  * All functions:
  *   - Return 0 on success and -1 on failure; MXGetLastError then has the message. A failed call has sent and changed
  *     nothing, unless stated otherwise.
- *   - May be called from any thread. Every wait has a timeout (KVSTORE_TIMEOUT, 60 seconds).
+ *   - May be called from any thread. Every wait has a timeout (KVSTORE_TIMEOUT: 60 s, or 30 min for a busy peer).
  *   - Validate handles: NULL, a freed handle or a handle of the wrong kind is an error, not a crash. Other pointers
  *     must point to as much memory as documented.
  *

@@ -66,7 +66,8 @@ class Budget:
                 if left <= 0 or not self._free.wait(left):
                     raise OperationTimeoutError(
                         f"push timed out waiting for queue space: the servers have not acknowledged {self._used} "
-                        f"bytes, and the limit is {self._limit} (KVSTORE_QUEUE_BYTES); {otherwise}"
+                        f"bytes, and the limit is {self._limit} (KVSTORE_QUEUE_BYTES); {otherwise} "
+                        "(KVSTORE_TIMEOUT sets the time limit)"
                     )
 
     def give(self, size: int) -> None:
@@ -290,7 +291,8 @@ class Calls:
             except OperationTimeoutError:
                 limit = self._extended_until() + GRACE - time.monotonic()
                 if not handle.done() and limit <= 0:
-                    raise
+                    text = f"{handle.what} did not complete: the store's thread hangs (KVSTORE_TIMEOUT sets the limit)"
+                    raise OperationTimeoutError(text) from None
             if handle.done():
                 return handle.wait()
 

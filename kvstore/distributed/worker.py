@@ -22,7 +22,7 @@ from kvstore.machines.thread import MachineThread
 from kvstore.machines.trace import Timer, Trace
 from kvstore.machines.transfer import Transfer
 from kvstore.network.addresses import scheduler_endpoint
-from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Start
+from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Progress, Start
 from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
@@ -77,6 +77,8 @@ class WorkerMachine(MemberMachine):
             if message.round not in self.snapshot_rounds:  # each server tells of it
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
             return []
+        if sender == SCHEDULER and isinstance(message, Progress):
+            self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
             self._learn_from(message.failure)
         return [*self._follow(now), *(self.session.receive(sender, message, frames, now) if self.session else [])]
@@ -86,6 +88,7 @@ class WorkerMachine(MemberMachine):
         return self.session.unreachable(to, now) if self.session else []
 
     def tick(self, now: float) -> list[Action]:
+        self.member.peer_wait.stall = self.session.stall() if self.session else None
         actions = [*self.member.tick(now), *self._follow(now)]
         if self.session is None:
             return actions

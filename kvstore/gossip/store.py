@@ -47,6 +47,7 @@ from kvstore.store import Array, BaseStore, Keys, role_to_count
 from kvstore.terms import Key
 from kvstore.values.arrays import Template, check_match, check_outs, describe, host_view, like, write_at, write_into
 from kvstore.values.dtypes import NDArray
+from kvstore.values.fingerprints import FirstPushes
 from kvstore.values.keys import known, mirrored, outs_in, pair_outs, single_values
 
 TRAIN = "train locally, then pushpull(keys, parameters, out=parameters) once per round"
@@ -88,6 +89,7 @@ class GossipStore(BaseStore):
         self._thread.start()
         self._joined = time.monotonic()
         self._thread.machine.member.report = self._report
+        self._first_pushes = FirstPushes(self._thread.machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
 
     if not TYPE_CHECKING:  # type checkers report these calls before the program runs
@@ -194,6 +196,8 @@ class GossipStore(BaseStore):
                 name: host_view(array, name, self._templates[name].dtype).reshape(-1).copy() for name, array in pairs
             }
             self._calls += 1
+            if self._calls > 1:  # the first call may come before any training
+                self._first_pushes.observe((name, self._calls, flat) for name, flat in values.items())
             changes: list[Change] = []
             if self._calls % self.settings.local_steps == 0:
                 what = f"round {self.round + 1}"

@@ -53,6 +53,7 @@ from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
 from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.machines.member import Member, MemberMachine, MemberState
+from kvstore.machines.peer_wait import Stall
 from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
 from kvstore.network.messages.gossip import (
@@ -95,6 +96,7 @@ class GossipWorker(MemberMachine):
         self._waiting: dict[tuple[int, int, bool], tuple[str, Fetch]] = {}
         """Requests that cannot be answered yet, with their senders, by (rank, sequence, is for the final model)."""
         self._user: Call | None = None
+        self._called_at = 0.0
         self._turn = 0  # counts this worker's barriers
         self._barrier: Barrier | None = None
         """The message that asks for a barrier, if that is what the user waits for."""
@@ -113,7 +115,7 @@ class GossipWorker(MemberMachine):
         if self.member.error is not None:
             call.handle.fail(self.member.error)
             return []
-        self._user, self._barrier = call, None
+        self._user, self._barrier, self._called_at = call, None, now
         return begin(self, call, now) + self._answer_waiting()
 
     def init(self, call: Call, now: float) -> list[Action]:
@@ -140,8 +142,13 @@ class GossipWorker(MemberMachine):
     def transfer(self) -> Transfer | None:
         return self.sources.transfer()
 
+    def _stall(self) -> Stall | None:
+        if self._user is None or self._user.handle.done():
+            return None
+        return Stall(self._user.handle.what, max(self._called_at, self.sources.progressed_at))
+
     def _extend(self, progressed_at: float) -> None:
-        """Let the timeout of the user's call run from the time when a first model last made progress."""
+        """Let the timeout of the user's call run from the time of some progress, or of a notice about busy workers."""
         if self._user is not None:
             self._user.deadline = max(self._user.deadline, progressed_at + self.config.timeout)
 
@@ -199,6 +206,7 @@ class GossipWorker(MemberMachine):
     def tick(self, now: float) -> list[Action]:
         """Repeat what got no answer, and end the user's call when its deadline has passed."""
         self.member.round = self.model.round
+        self.member.peer_wait.stall = self._stall()
         actions = self.member.tick(now)
         if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
             actions += self._tell_ready(now)
@@ -231,6 +239,7 @@ class GossipWorker(MemberMachine):
                     self.model.values = values
                 return self.final.receive_gather(message, now)
             case Progress():
+                self.member.peer_wait.receive(message, self.member.name, now)
                 self._extend(now)
                 return []
             case Agreed():
@@ -287,5 +296,6 @@ class GossipWorker(MemberMachine):
             silence = silence and f"{silence}; if it was restarted, it needs its journal to recover this job"
             reasons = [self.sources.waits, silence, *reasons]
         reason = next(filter(None, reasons))
-        text = f"{user.handle.what} did not complete within {self.config.timeout:g} s (KVSTORE_TIMEOUT): {reason}"
+        waited = round(user.deadline - self._called_at, 1)
+        text = f"{user.handle.what} did not complete within {waited:g} s (KVSTORE_TIMEOUT): {reason}"
         return OperationTimeoutError(text, rank=self.rank)

@@ -66,7 +66,8 @@ class Handle:
             self.on_waited(time.perf_counter() - started)
         if not self.done():
             raise OperationTimeoutError(
-                f"{self.what} did not complete within {timeout} s; it is still running, and you can wait again"
+                f"{self.what} did not complete within {timeout} s; it is still running, and you can wait again "
+                "(the argument `timeout` of wait sets the limit)"
             )
         return self._outcome()
 

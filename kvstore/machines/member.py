@@ -32,6 +32,7 @@ from typing import TypeAlias
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, Adopt, Connect, Machine, Send
+from kvstore.machines.peer_wait import PeerWait
 from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import (
     Ack,
@@ -136,6 +137,8 @@ class Member:
 
     def __post_init__(self) -> None:
         self.waiting_text = f"no response yet from the scheduler at {self.scheduler}: it has not started, or has exited"
+        self.peer_wait = PeerWait(self.config)
+        self._fingerprints: list[dict[str, str]] = []
         self._events: list[Event] = []
         self._answered = False
         self._began = math.inf
@@ -230,11 +233,23 @@ class Member:
             return []
         self._sent = now
         if self.state is not JOINING:
-            sign = self._leave or Beat(trains=self.trains, holds_model=self.holds_model, report=self.report())
-            return [Send(SCHEDULER, sign)]
+            return [Send(SCHEDULER, self._leave or self._beat(now))]
         # Before Start the job's id may be unknown, and only Register is read without it: it serves as the beat.
         self._pause = 1 if self.rank is None else min(2 * self._pause, LONGEST_PAUSE)
         return [Send(SCHEDULER, self._registration())]
+
+    def _beat(self, now: float) -> Beat:
+        return Beat(
+            trains=self.trains, holds_model=self.holds_model, activity=self.peer_wait.activity(now),
+            fingerprints=self._take_fingerprints(), report=self.report(),
+        )  # fmt: skip
+
+    def send_fingerprints(self, fingerprints: dict[str, str]) -> None:
+        """Let the next heartbeat carry those of this worker's first pushes. Any thread may call it."""
+        self._fingerprints.append(fingerprints)
+
+    def _take_fingerprints(self) -> dict[str, str]:
+        return self._fingerprints.pop() if self._fingerprints else {}
 
     def begin_training(self) -> list[Action]:
         """Tell the scheduler at once that this worker has values and settings, and begins to push."""
@@ -263,7 +278,8 @@ class Member:
         if self.state not in (JOINING, ACTIVE):
             return []
         self.state = LEAVING if self.state is ACTIVE else LEFT  # nobody waits for a process that is not in yet
-        self._leave, self._sent = Leave(sequence=LEAVE_SEQUENCE, report=self.report()), now
+        self._leave = Leave(sequence=LEAVE_SEQUENCE, fingerprints=self._take_fingerprints(), report=self.report())
+        self._sent = now
         return [Send(SCHEDULER, self._leave)]
 
     def abort(self) -> list[Action]:
@@ -301,7 +317,7 @@ class Member:
             elif gone.lost:
                 text = (
                     f"this process was removed from the job: {self.name} was declared dead after {gone.age:.1f} s "
-                    "without a heartbeat"
+                    "without a heartbeat (KVSTORE_DEAD_AFTER)"
                 )
                 self.drop_out(PeerLostError(text, role=str(gone.role), rank=gone.rank, age=gone.age))
 
@@ -309,7 +325,7 @@ class Member:
         age = self._silence
         text = (
             f"the scheduler at {self.scheduler} was lost: {self.name} has received no heartbeat from it for {age:.1f} "
-            f"s (limit {self.config.dead_after:g} s)"
+            f"s (limit {self.config.dead_after:g} s, KVSTORE_DEAD_AFTER)"
         )
         error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=age, address=self.scheduler)
         if not self._may_return(error):
@@ -348,7 +364,8 @@ class Member:
                 "the host (DMLC_PS_ROOT_URI) is wrong or unreachable; the port (DMLC_PS_ROOT_PORT) is wrong or "
                 "blocked by a firewall; it has a different KVSTORE_SECRET. To diagnose, run: gradkv check"
             )
-        text = f"{self.name} could not join the job within {self._patience:g} s: {reason}"
+        setting = "KVSTORE_JOIN_TIMEOUT" if self._answered else "KVSTORE_TIMEOUT"
+        text = f"{self.name} could not join the job within {self._patience:g} s: {reason} ({setting} sets the limit)"
         return JoinError(text, role=str(self.role), rank=self.wanted_rank, address=self.scheduler)
 
 

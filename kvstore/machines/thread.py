@@ -82,7 +82,7 @@ class MachineThread(Generic[M]):
                     log.warning("waiting to join the job: %s", reason)
                 last_reason = reason
                 if time.monotonic() > deadline:  # the machine ends by itself before that
-                    raise JoinError(f"could not join the job: {reason}")
+                    raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
             error = self._failure or self.machine.member.error
             if isinstance(error, JoinError) and (reason := self._why_refused()):
                 raise JoinError(f"{error.text}. Diagnosis: {reason}", **error.facts)

@@ -89,6 +89,10 @@ class Coordinator(Membership):
     def tick(self, now: float) -> Iterable[Action]:
         return [*super().tick(now), *self._advance(now)]
 
+    def extend_deadlines(self, now: float) -> None:
+        super().extend_deadlines(now)
+        self.training.gathering.extend(now)
+
     def journal(self) -> Journal | None:
         """Return what the next coordinator needs to go on; None before the job has begun."""
         if not self.started:

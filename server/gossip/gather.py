@@ -71,6 +71,11 @@ class Gathering:
         self.deadline = min(self.deadline, now + message.timeout / 2)
         return []
 
+    def extend(self, now: float) -> None:
+        """Wait on for the workers that still train, since the callers' deadlines were extended."""
+        if self.calls and now < self.deadline:
+            self.deadline = max(self.deadline, now + min(call.timeout for call in self.calls.values()) / 2)
+
     def repeat(self, rank: int) -> list[Answer]:
         """Answer a worker's sign of life: what it was told may have been lost."""
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []

@@ -156,7 +156,10 @@ class _Join:
             return True
         if self._worker_code == 0 and self.orders.run:
             return False
-        raise JoinError(f"giving up after {self._timeout:g} s: cannot reach the launcher at {problem}")
+        setting = "KVSTORE_DEAD_AFTER" if self.has_answered else "KVSTORE_TIMEOUT"
+        raise JoinError(
+            f"giving up after {self._timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time)"
+        )
 
     @property
     def _address_hint(self) -> str:

@@ -60,7 +60,7 @@ def launch(options: Mapping[str, Any]) -> int:
         env[ENVIRONMENT["secret"]] = secrets.token_urlsafe(16)
     if remote and not environment.get(ENVIRONMENT["timeout"]) and 2 * config.dead_after > config.timeout:
         config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
-        env |= environment_of(timeout=config.timeout)
+        env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
     plan = plan_of(
         config, env, command=options["command"], workers=options["workers"], gossip=options["gossip"], elsewhere=remote,
         servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],

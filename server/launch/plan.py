@@ -24,6 +24,7 @@ from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from kvstore.terms import Role
 
+START = 30.0
 JOIN_TIMEOUT = "900"
 """Seconds in which people start the workers elsewhere, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway")
@@ -56,6 +57,7 @@ class Plan:
     drain: seconds that servers and scheduler get to end by themselves after the last worker; longer than the scheduler
         waits for servers to leave.
     patience: seconds between SIGTERM and SIGKILL.
+    start_timeout: seconds that the scheduler gets to tell its address.
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
@@ -84,6 +86,7 @@ class Plan:
     notice: float = 0.0
     drain: float = 8.0
     patience: float = 5.0
+    start_timeout: float = START
     prefixed: bool = True
     dashboard: int | None = None
     page: Address | None = None
@@ -235,6 +238,7 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
     return Plan(
         env=env, resume=resume, min_workers=config.min_workers, restarts=config.max_restarts or 0,
         imports=config.modules, dashboard=config.dashboard_port, grace=config.timeout,
+        start_timeout=max(START, config.join_timeout or 0.0),
         notice=silence_limit(config) + 2 * config.heartbeat, **fields,
     )  # fmt: skip
 

@@ -42,7 +42,6 @@ from kvstore.terms import BEGIN_ANEW, Role
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that did not like its options or settings: another one would not either."""
 ALL_LOST = "all workers were lost"
-START = 30.0  # seconds that the scheduler gets to tell its address
 QUIET = 3.0
 """Seconds that workers may take to end after a failure or a signal before people are told who is waited for."""
 
@@ -138,7 +137,7 @@ class Supervision:
     def started(self, process: Process, now: float) -> None:
         self.alive.append(process)
         if self.phase is Phase.STARTING and process.role is Role.SCHEDULER:
-            self._deadline = now + START
+            self._deadline = now + self.plan.start_timeout
 
     def running(self) -> None:
         if self.phase is Phase.STARTING:
@@ -217,6 +216,9 @@ class Supervision:
         self.lost_servers = [Process(process.role, process.rank) for process in lost if process.role is Role.SERVER]
         if not self.cut_short:
             self.lost_workers = {process.rank: process.host for process in lost if process.role is Role.WORKER}
+        for process in lost:
+            if process.failed and process.role is Role.WORKER:  # its exit code may come later, or too late
+                self._causes.setdefault(process.rank, "reported an error")
 
     def note_interrupted(self, ranks: Iterable[int]) -> None:
         self._causes |= dict.fromkeys(ranks, "was stopped on its machine")
@@ -371,7 +373,8 @@ class Supervision:
             case _ if not self.alive:
                 self._end()
             case Phase.STARTING if late:
-                self._stop(f"the scheduler did not start within {START:g} s", 1, now, 0.0)
+                text = f"the scheduler did not start within {self.plan.start_timeout:g} s (KVSTORE_JOIN_TIMEOUT)"
+                self._stop(text, 1, now, 0.0)
                 self._end()
             case Phase.RUNNING if self.plan.share is not None:
                 pass  # only the scheduler knows when the workers have left, and then it ends

@@ -40,6 +40,7 @@ class _Gathering:
     """One barrier or agreement: the calls that have arrived, by rank, and its outcome once it is settled."""
 
     name: str
+    began: float
     calls: dict[int, Barrier | Agree] = field(default_factory=dict)
     deadlines: dict[int, float] = field(default_factory=dict)
     settled: bool = False
@@ -84,7 +85,7 @@ class Collective:
         name = f"barrier {request.turn}" if topic is None else f"agreement on {topic} (call {request.turn})"
         if topic is None:
             self._next_barrier = max(self._next_barrier, request.turn + 1)
-        gathering = self._gatherings.setdefault((topic, request.turn), _Gathering(name))
+        gathering = self._gatherings.setdefault((topic, request.turn), _Gathering(name, now))
         new = request.rank not in gathering.calls
         earlier = gathering.calls.setdefault(request.rank, request)
         if earlier.sequence != request.sequence:
@@ -116,7 +117,7 @@ class Collective:
         return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
     def extend(self, now: float) -> None:
-        """Give those who wait their timeouts again, because a transfer has made progress."""
+        """Give those who wait their timeouts again, because a transfer has made progress or a worker is busy."""
         for gathering in self._open():
             for rank, call in gathering.calls.items():
                 gathering.deadlines[rank] = now + call.timeout
@@ -125,12 +126,12 @@ class Collective:
         """Settle what is overdue, and forget what nobody can ask about again."""
         answers: list[Answer] = []
         for gathering in self._open():
-            first = min(gathering.calls, key=lambda rank: gathering.deadlines[rank])
-            if now >= gathering.deadlines[first]:
+            deadline = min(gathering.deadlines[rank] for rank in gathering.calls)
+            if now >= deadline:
                 missing = sorted(self._workers - gathering.calls.keys())
                 text = (
-                    f"{gathering.name} did not complete within {gathering.calls[first].timeout:g} s: not called yet by "
-                    f"worker {listed(missing)} (of {len(self._workers)})"
+                    f"{gathering.name} did not complete within {round(deadline - gathering.began, 1):g} s: not called "
+                    f"yet by worker {listed(missing)} (of {len(self._workers)}) (KVSTORE_TIMEOUT sets the limit)"
                 )
                 answers += self._settle(gathering, OperationTimeoutError(text, rank=missing[0]))
         self._forget(now)

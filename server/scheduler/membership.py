@@ -23,6 +23,7 @@ What else follows from a loss depends on the job's `Policy`:
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable, Sequence
 
@@ -35,9 +36,13 @@ from kvstore.machines.member import others_may_come, silence_limit
 from kvstore.network import messages
 from kvstore.network.messages import Agree, Barrier, Beat, Exited, Gone, Leave, Message, Register
 from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
+from kvstore.server.scheduler.busy import busy_notice
 from kvstore.server.scheduler.collective import Answer, Collective
+from kvstore.server.scheduler.identical import IdenticalWorkers
 from kvstore.server.scheduler.process import Policy, Process, State
 from kvstore.terms import Failure, Frame, Role
+
+log = logging.getLogger("kvstore.server")
 
 LINGER = 5.0
 """Seconds the scheduler stays for servers that have not left after the last worker is gone."""
@@ -75,6 +80,7 @@ class Membership:
         self.gone: dict[tuple[Role, int], Gone] = {}
         self.ranks = 0
         self._collective = Collective(config.num_workers)
+        self._identical = IdenticalWorkers()
         self._early: list[tuple[str, Barrier | Agree]] = []
         """Calls of processes that have not registered again since this scheduler took the place of another one."""
         self._ended: list[tuple[str, Exited]] = []
@@ -128,16 +134,27 @@ class Membership:
         silent = [process for process in self.live if process.needs_probe(now, self.config.heartbeat)]
         actions += [Send(process.node, messages.Probe()) for process in silent]
         actions += self._tell_progress(now) + self.answers(self._collective.tick(now))
+        self._warn_of_identical(now)
         self.finished |= now >= self._finish_at
         return actions + self._tell_waiting(now)
 
+    def _warn_of_identical(self, now: float) -> None:
+        if text := self._identical.warning([p.rank for p in self.live if p.role is Role.WORKER], now):
+            log.warning("%s", text)
+
     def _tell_progress(self, now: float) -> list[Action]:
-        notice = self._progress
+        active = [process for process in self.live if process.state is State.ACTIVE]
+        workers = [process for process in active if process.role is Role.WORKER]
+        notice = self._progress or busy_notice(workers, self.config, now)
         if notice is None or now < self._progress_told_at + notice.every:
             return []
         self._progress, self._progress_told_at = None, now
+        self.extend_deadlines(now)
+        return [Send(process.node, notice) for process in active]
+
+    def extend_deadlines(self, now: float) -> None:
+        """Give the calls that wait here their timeouts again."""
         self._collective.extend(now)
-        return [Send(process.node, notice) for process in self.live if process.state is State.ACTIVE]
 
     def _patience(self, now: float) -> float:
         """Return the seconds of silence after which an active process that cannot be reached is lost.
@@ -188,8 +205,12 @@ class Membership:
         if isinstance(message, Barrier | Agree):
             return self.call(process, message, now)
         process.report = message.report or process.report
+        if message.fingerprints:
+            self._identical.add(process.rank, message.fingerprints, now)
+            self._warn_of_identical(now)
         if isinstance(message, Beat):
             process.trains |= message.trains
+            process.activity = message.activity
             self._workers_hold_model |= message.holds_model
             return self.beat(process, now)
         acknowledged = Send(process.node, messages.Ack(sequences=[message.sequence]))
@@ -357,6 +378,7 @@ class Membership:
             return []
         itself = self.processes.get(sender)
         if itself is not None and (itself.role, itself.rank) == (message.role, message.rank):
+            itself.failed |= itself.live
             return self.remove([itself], State.LOST, now, message.code, message.replaced)
         live = [process for process in self.live if process.role is message.role]
         wished = [process for process in live if process.register.rank == message.rank]
@@ -429,7 +451,8 @@ class Membership:
         gone = self.gone[process.role, process.rank]
         if gone.exit_code is None:
             reason = (
-                f"it sent no heartbeat for {gone.age:.1f} s and was unreachable (limit {self.config.dead_after:g} s)"
+                f"it sent no heartbeat for {gone.age:.1f} s and was unreachable "
+                f"(limit {self.config.dead_after:g} s, KVSTORE_DEAD_AFTER)"
             )
         else:
             reason = f"its launcher saw it exit with code {gone.exit_code}"

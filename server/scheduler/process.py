@@ -38,6 +38,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from kvstore.network.messages import Gone, ProcessStatus, Register
+from kvstore.network.messages.membership import Activity
 from kvstore.network.report import Report
 from kvstore.terms import Role
 
@@ -81,6 +82,8 @@ class Process:
         turns: how many more barriers the job has seen than the process has called. None: not known, as it has come
             while the job was running.
         report: what it told of itself last.
+        activity: what its last heartbeat said.
+        failed: it reported an error of its own while it was in the job.
     """
 
     node: str
@@ -94,6 +97,8 @@ class Process:
     trains: bool = False
     turns: int | None = 0
     report: Report | None = None
+    activity: Activity = Activity.BUSY
+    failed: bool = False
 
     @property
     def role(self) -> Role:
@@ -135,7 +140,8 @@ class Process:
         """Return what people are shown; `rank` is the one that the process has or will have."""
         register, age = self.register, max(0.0, now - self.last_heard)
         host, pid = register.host, register.pid
-        return ProcessStatus(self.role, rank, str(self.state), age, register.endpoint, host, pid, self.report)
+        state = str(self.state)
+        return ProcessStatus(self.role, rank, state, age, register.endpoint, host, pid, self.report, self.failed)
 
 
 def place(register: Register) -> str:

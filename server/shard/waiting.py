@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from kvstore.errors import KVStoreError
+from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
 from kvstore.network.wire import batched
@@ -27,7 +27,14 @@ class Waiter:
     entry: ChunkEntry | None = None
     lack: Lack | None = None
     timeout: float = 0.0
-    """Seconds that it may wait after the latest progress of a transfer."""
+    """Seconds that it may wait after the latest progress of a transfer, or notice that a worker is busy."""
+    extended: float = 0.0
+    """Seconds by which these have moved its deadline."""
+
+    def timed_out(self, lack: KVStoreError) -> KVStoreError:
+        """Complete the text of a `Lack`."""
+        total = f"; in all it waited {self.timeout + self.extended:.0f} s" if self.extended else ""
+        return OperationTimeoutError(f"{lack.text}{total} (KVSTORE_TIMEOUT sets the limit)", **lack.facts)
 
 
 class Waiting:
@@ -65,7 +72,8 @@ class Waiting:
         """Give all requests their timeouts again; return their senders."""
         waiters = [waiter for waiters in self._by_subject.values() for waiter in waiters.values()]
         for waiter in waiters:
-            waiter.deadline = max(waiter.deadline, now + waiter.timeout)
+            more = max(now + waiter.timeout - waiter.deadline, 0.0)
+            waiter.deadline, waiter.extended = waiter.deadline + more, waiter.extended + more
         return sorted({waiter.sender for waiter in waiters})
 
     def expire(self, now: float) -> None:
@@ -73,7 +81,7 @@ class Waiting:
             for same, waiter in list(waiters.items()):
                 if waiter.deadline <= now and waiter.lack is not None:
                     del waiters[same]
-                    self._out.failed(waiter.sender, waiter.sequence, waiter.lack(), waiter.entry)
+                    self._out.failed(waiter.sender, waiter.sequence, waiter.timed_out(waiter.lack()), waiter.entry)
             if not waiters:
                 del self._by_subject[subject]
 

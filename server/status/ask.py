@@ -78,7 +78,8 @@ def ask_status(endpoint: str, timeout: float = 5.0, *, keys: bool = False, confi
     finally:
         transport.close()
     raise OperationTimeoutError(
-        f"no answer from {endpoint} within {timeout:g} s; run `gradkv check` to diagnose", address=endpoint
+        f"no answer from {endpoint} within {timeout:g} s; run `gradkv check` to diagnose (--timeout sets the limit)",
+        address=endpoint,
     )
 
 
@@ -117,7 +118,7 @@ def within(seconds: float, calls: Sequence[Callable[[], T]]) -> list[T | KVStore
     Name resolution cannot be given a deadline; a thread that hangs in it is left behind and ends with the process.
     """
     hint = "DNS or the network does not respond; try an IP address instead of a name"
-    results: list[T | KVStoreError] = [OperationTimeoutError("no answer in time", hint=hint)] * len(calls)
+    results: list[T | KVStoreError] = [OperationTimeoutError("no answer in time (--timeout)", hint=hint)] * len(calls)
 
     def run(position: int, call: Callable[[], T]) -> None:
         try:
@@ -180,7 +181,7 @@ def _connect(find: Callable[[], str], deadline: float, config: Config) -> str:
     except ConnectionRefusedError:
         text, hint = f"nothing listens at {endpoint}", "is the process running, and is this its port?"
     except TimeoutError:
-        text = f"{endpoint} did not accept the connection in time"
+        text = f"{endpoint} did not accept the connection in time (--timeout)"
         hint = "wrong address, host down, or a firewall in between?"
     except OSError as error:
         text, hint = f"cannot connect to {endpoint}: {error.strerror or error}", "is this address reachable from here?"

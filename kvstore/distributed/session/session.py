@@ -37,7 +37,7 @@ the delivery of its pushes, because the other workers wait for these rounds.
 Deadlines. An operation times out when nothing has moved for its timeout. Progress of this worker's own transfers
 extends all its operations. Progress of other workers extends an operation only if each process that it waits for has
 said so (`Progress`), so a broken link times out while the rest of the job goes on. Pulling the same version of a value
-over and over is no progress.
+over and over is no progress. The same notices keep an operation waiting for a busy worker (`machines/peer_wait`).
 
 Memory. What is pushed is encoded, or copied, before it comes here, so the caller may change its arrays at once. Pulled
 values are written to the caller's arrays until the operation is done, and never after.
@@ -56,6 +56,7 @@ from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, R
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.machines.machine import SCHEDULER, Action, server_address
+from kvstore.machines.peer_wait import Stall
 from kvstore.machines.trace import DECODE, SEND, Timer
 from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import (
@@ -177,6 +178,12 @@ class Session:
         if oldest is None or self.progressed_at < oldest.started + self._heartbeat:  # it only waits for other workers
             return None
         return Transfer(oldest.what, oldest.started, 1 - oldest.parts / oldest.all_parts, QUIET)
+
+    def stall(self) -> Stall | None:
+        """Return the oldest operation that may be waiting for other workers."""
+        waiting = (operation for operation in self._operations if operation.extends)
+        oldest = min(waiting, key=lambda operation: operation.started, default=None)
+        return None if oldest is None else Stall(oldest.what, max(oldest.started, self.progressed_at))
 
     def _extend_deadlines(self, now: float) -> None:
         self._has_progress, self.extended_at = False, now

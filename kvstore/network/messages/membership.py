@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from kvstore.network.messages.broadcast import HeldEntry
 from kvstore.network.messages.gossip import Peer
 from kvstore.network.report import Report
@@ -80,12 +82,23 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     life: Count = 0
 
 
+class Activity(StrEnum):
+    """Whether a worker has a stalled call, and if so, whether it has time left to wait for busy peers."""
+
+    BUSY = "busy"
+    WAITING = "waiting"
+    TIMING_OUT = "timing_out"
+
+
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     """Sign of life. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
-    `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only."""
+    `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only.
+    `fingerprints`: of its first pushes, sent once; see `values/fingerprints.py`."""
 
     trains: bool = False
     holds_model: bool = False
+    activity: Activity = Activity.BUSY
+    fingerprints: dict[str, str] = {}
     report: Report | None = None
 
 
@@ -103,16 +116,19 @@ class Progress(Tagged, frozen=True, kw_only=True, tag="progress"):
     """Data has moved, so those who wait get their timeouts again. Not answered.
 
     A worker tells the scheduler, at most once in `every` seconds. The scheduler tells all processes as often, and each
-    server tells the workers whose requests it keeps waiting.
+    server tells the workers whose requests it keeps waiting. With `busy`, no data has moved: the scheduler extends the
+    deadlines because these workers are alive and have no stalled call.
     """
 
     every: Seconds
+    busy: list[Rank] = []
 
 
 class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
     """This process closes in good order; answered by `Ack`."""
 
     sequence: Count
+    fingerprints: dict[str, str] = {}
     report: Report | None = None
 
 

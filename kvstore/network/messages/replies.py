@@ -49,7 +49,7 @@ class AskStatus(Tagged, frozen=True, kw_only=True, tag="ask_status"):
 
 class ProcessStatus(Entry, frozen=True):
     """What the scheduler knows of one process. `state`: joining, active, lost or left; of a gossip worker
-    that is active, its phase. `report`: its latest."""
+    that is active, its phase. `report`: its latest. `failed`: it is lost because it reported an error of its own."""
 
     role: Role
     rank: Rank
@@ -59,6 +59,7 @@ class ProcessStatus(Entry, frozen=True):
     host: str
     pid: Count
     report: Report | None = None
+    failed: bool = False
 
 
 class Status(Tagged, frozen=True, kw_only=True, tag="status"):

@@ -164,3 +164,27 @@ def test_a_malformed_proxy_is_refused_without_showing_its_password(proxy: str) -
         read_config(JOB, proxy=proxy)
     assert "hidden" not in str(raised.value)
     assert "hidden" not in repr(read_config(JOB, proxy="socks5://bob:hidden@host:1080"))
+
+
+@pytest.mark.parametrize(
+    ("variables", "settings", "expected"),
+    [
+        ({}, {}, (60, 1800)),
+        ({"KVSTORE_TIMEOUT": "60"}, {}, (60, None)),
+        ({}, {"timeout": 5}, (5, None)),
+        ({"KVSTORE_TIMEOUT": "5", "KVSTORE_PEER_TIMEOUT": "2h"}, {}, (5, 7200)),
+    ],
+)
+def test_busy_workers_get_half_an_hour_unless_a_timeout_is_set(variables, settings, expected):
+    config = read_config(variables, (), **settings)
+    assert (config.timeout, config.peer_timeout) == expected
+
+
+def test_busy_workers_get_the_timeout_of_the_process_group(preloaded, tmp_path):
+    (tmp_path / "program.py").write_text(
+        "import datetime, torch.distributed as dist; from kvstore.config import read_config\n"
+        "dist.init_process_group('gloo', store=dist.HashStore(), rank=0, world_size=1, timeout=datetime.timedelta(1))\n"
+        "print(read_config({}, ()).peer_timeout, read_config({}, (), timeout=9).peer_timeout)"
+    )
+    done = subprocess.run([*preloaded, tmp_path / "program.py"], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines()[-1] == "86400.0 None"

@@ -65,3 +65,18 @@ def test_a_local_worker_that_failed_for_lack_of_a_remote_one_is_left_to_the_verd
     supervision.exited(Process(Role.WORKER, 0), 1, 1.0)
     assert supervision.verdict == "worker 0 exited with code 1"
     assert supervision.losses == "the job lost worker 1 on host1, which stopped responding"
+
+
+def test_a_worker_that_reported_its_own_failure_did_not_stop_responding(make_cluster):
+    cluster, supervision = make_cluster(workers=3), job(min_workers=0)
+    simulator = cluster.simulator
+    simulator.call("worker-1", lambda machine: machine.member.abort())
+    simulator.kill("worker-2")
+    scheduler = simulator.machine("scheduler")
+    cluster.run_until(lambda: len(scheduler.gone) == 2)
+    supervision.hear_status(scheduler.status(0, simulator.now).processes)
+    assert supervision.losses == (
+        "the job lost worker 1 on h, which reported an error; worker 2 on h, which stopped responding"
+    )
+    supervision.failed_elsewhere(Process(Role.WORKER, 1), 3, 1.0)
+    assert "worker 1 on h, which exited with code 3;" in supervision.losses

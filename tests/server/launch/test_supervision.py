@@ -227,7 +227,7 @@ def starting() -> Supervision:
     ("events", "phase", "code", "verdict"),
     [
         ([("tick", 129.9)], Phase.STARTING, 0, ""),
-        ([("tick", 130.0)], Phase.OVER, 1, "the scheduler did not start within 30 s"),
+        ([("tick", 130.0)], Phase.OVER, 1, "the scheduler did not start within 30 s (KVSTORE_JOIN_TIMEOUT)"),
         (
             [("exited", SCHED, 2, 101.0)],
             Phase.OVER,

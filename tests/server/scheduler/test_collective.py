@@ -76,7 +76,9 @@ def test_timeout_names_who_has_not_called_and_late_callers_get_the_same() -> Non
     assert collective.tick(10.9) == []
     answers = collective.tick(11.0)
     assert failures(answers) == [(1, "OperationTimeoutError"), (3, "OperationTimeoutError")]
-    assert text_of(answers[0]) == "barrier 0 did not complete within 10 s: not called yet by worker 0, 2 (of 4)"
+    assert text_of(answers[0]) == (
+        "barrier 0 did not complete within 11 s: not called yet by worker 0, 2 (of 4) (KVSTORE_TIMEOUT sets the limit)"
+    )
     assert collective.tick(400.0) == []  # nothing is forgotten that somebody has yet to be told
     assert failures(collective.call(barrier(0), 500.0)) == [(0, "OperationTimeoutError")]
     check(collective)

@@ -153,13 +153,13 @@ def test_waiting_pull_ends_at_its_deadline_and_names_the_missing_ranks(w: Any) -
     assert w.tick(104.9) == []
     assert w.tick(105.0) == [
         "w0 failed 2: OperationTimeoutError pull of key 'w' waited 5.0 s on the server: "
-        "round 1 is missing the push of rank 0, 1"
+        "round 1 is missing the push of rank 0, 1 (KVSTORE_TIMEOUT sets the limit)"
     ]
     w.push(0, "w", 1, f(1, 1))
     w.pull(0, "w", 1, timeout=5.0)
     assert w.tick(110.0) == [
         "w0 failed 4: OperationTimeoutError pull of key 'w' waited 5.0 s on the server: "
-        "round 1 is missing the push of rank 1"
+        "round 1 is missing the push of rank 1 (KVSTORE_TIMEOUT sets the limit)"
     ]
     assert w.tick(200.0) == []
 
@@ -225,7 +225,10 @@ def test_broadcast_waits_for_the_rounds_before_it(w: Any) -> None:
 def test_broadcast_that_waits_in_vain_says_so(w: Any) -> None:
     w.assign("w", f(5, 5), epoch=2, round=1)
     (line,) = w.tick(111.0)
-    assert line == "w0 failed 2: OperationTimeoutError broadcast of key 'w': earlier rounds did not complete"
+    assert line == (
+        "w0 failed 2: OperationTimeoutError broadcast of key 'w': earlier rounds did not complete "
+        "(KVSTORE_TIMEOUT sets the limit)"
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,73 @@
+"""A worker's side of waiting for peers that are alive and busy, as when rank 0 evaluates or saves. Pure.
+
+A call fails after `timeout` seconds without progress. A worker whose call has been stalled for a while says so in its
+heartbeats. If other workers are busy, the scheduler answers with `Progress` notices, which extend deadlines as those of
+a transfer do (`server/scheduler/busy.py`). The worker ends that by reporting that its `peer_timeout` is used up.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import NamedTuple
+
+from kvstore.config import Config
+from kvstore.network.messages import Progress
+from kvstore.network.messages.membership import Activity
+
+log = logging.getLogger("kvstore")
+
+FIRST_LOG = 30.0
+LONGEST_LOG_PAUSE = 300.0
+"""Seconds of waiting until the first log line, and between two lines at most. The pauses double."""
+_RANKS_SHOWN = 8
+
+
+class Stall(NamedTuple):
+    """A worker's oldest unfinished call, and when it began or a transfer of this worker last made progress."""
+
+    what: str
+    since: float
+
+
+class PeerWait:
+    """The worker's machine keeps `stall` up to date, and passes on the scheduler's notices."""
+
+    def __init__(self, config: Config) -> None:
+        self.stall: Stall | None = None
+        self._timeout = config.timeout
+        self._limit = max(config.peer_timeout or 0.0, config.timeout)
+        self._transferred_at = -math.inf
+        """When a transfer anywhere in the job last made progress."""
+        self._logged_at = -math.inf
+
+    def activity(self, now: float) -> Activity:
+        """Return what the next heartbeat says."""
+        if self.stall is None or now - self.stall.since < self._timeout / 8:
+            return Activity.BUSY
+        # After the last notice, the call waits for its ordinary timeout once more.
+        has_time = now - self._since(self.stall) < self._limit - self._timeout
+        return Activity.WAITING if has_time else Activity.TIMING_OUT
+
+    def receive(self, notice: Progress, who: str, now: float) -> None:
+        """Take a notice of the scheduler, and log from time to time which workers are awaited."""
+        if not notice.busy:
+            self._transferred_at = now
+        elif self.stall is not None:
+            since = self._since(self.stall)
+            pause = min(max(self._logged_at - since, FIRST_LOG), LONGEST_LOG_PAUSE)
+            if now >= max(since, self._logged_at) + pause:
+                self._logged_at = now
+                log.warning(
+                    "%s has waited %.0f s in %s: %s alive and busy elsewhere. The limit is %g s (KVSTORE_PEER_TIMEOUT)",
+                    who, now - since, self.stall.what, _subject(notice.busy), self._limit,
+                )  # fmt: skip
+
+    def _since(self, stall: Stall) -> float:
+        return max(stall.since, self._transferred_at)
+
+
+def _subject(ranks: list[int]) -> str:
+    more = f" and {len(ranks) - _RANKS_SHOWN} more" if len(ranks) > _RANKS_SHOWN else ""
+    names = ", ".join(map(str, ranks[:_RANKS_SHOWN])) + more
+    return f"worker {names} is" if len(ranks) == 1 else f"workers {names} are"

@@ -1,0 +1,33 @@
+"""Every error about a timeout names the setting that changes it."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+SETTING = re.compile(r"KVSTORE_\w*(TIMEOUT|DEAD_AFTER)|--timeout|`timeout`|process group's timeout")
+TIME_LIMIT = re.compile(r"(within|after) \{[^}]*\} s|timed out|\bin time\b")
+COMPLETED_ELSEWHERE = "server/shard/shard.py"
+"""Its errors pass through `Waiter.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
+
+
+def timeout_errors():
+    """Yield the place and the strings of each function that makes such an error."""
+    for folder in ("kvstore", "compression", "server", "bindings"):
+        for path in (ROOT / folder).rglob("*.py"):
+            text = path.read_text()
+            for function in ast.walk(ast.parse(text)) if "Error(" in text else ():
+                if isinstance(function, ast.FunctionDef):
+                    code = "\n".join(map(ast.unparse, function.body[bool(ast.get_docstring(function)) :]))
+                    if "TimeoutError(" in code.replace("TimeoutError()", "") or (
+                        "JoinError(" in code and TIME_LIMIT.search(code)
+                    ):
+                        yield f"{path.relative_to(ROOT)}:{function.name}", code
+
+
+def test_every_timeout_error_names_its_setting():
+    found = {place: code for place, code in timeout_errors() if not place.startswith(COMPLETED_ELSEWHERE)}
+    assert {"server/scheduler/collective.py:tick", "kvstore/launchers/attempt.py:attempt_name"} <= found.keys()
+    assert [place for place, code in found.items() if not SETTING.search(code)] == []

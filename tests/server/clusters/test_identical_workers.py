@@ -1,0 +1,37 @@
+"""The scheduler's warning about workers whose first pushes are identical; on simulated time."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+A, B = {"w@1": "a", "b@1": "x"}, {"w@1": "b", "b@1": "x"}
+
+
+@pytest.mark.parametrize(
+    ("fingerprints", "expected"),
+    [
+        ([A, A, A, A], ["workers 0, 1, 2, 3"]),
+        ([A, B, A, B], ["workers 0, 2; workers 1, 3"]),
+        ([A, {"w@1": "a"}, {}, B], ["workers 0, 1"]),
+        ([A, B, {"w@2": "a"}, {}], []),
+    ],
+)
+def test_identical_workers_are_named_once(make_cluster, caplog, fingerprints, expected):
+    cluster = make_cluster(workers=4, servers=1)
+    simulator = cluster.simulator
+    for _ in range(2):
+        for worker, own in zip(cluster.workers, fingerprints, strict=True):
+            simulator.machine(worker.name).member.send_fingerprints(own)
+        cluster.run_until(lambda until=simulator.now + 15: simulator.now > until)
+    assert re.findall(r"(workers \d.*) sent identical updates.*kv\.rank", caplog.text) == expected
+
+
+def test_a_job_that_ends_before_the_next_heartbeat_is_warned_too(make_cluster, caplog):
+    cluster = make_cluster(servers=1)
+    for worker in cluster.workers:
+        cluster.simulator.machine(worker.name).member.send_fingerprints(A)
+        worker.leave()
+    cluster.run_until(lambda: cluster.simulator.machine("scheduler").finished)
+    assert caplog.text.count("workers 0, 1 sent identical updates") == 1
