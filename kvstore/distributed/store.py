@@ -45,6 +45,7 @@ from kvstore.parameters import convert_timeout
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.terms import Key, Role
 from kvstore.values.arrays import check_outs
+from kvstore.values.fingerprints import FirstPushes
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -83,6 +84,7 @@ class DistStore(KVStore):
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._deliveries = Deliveries()
+        self._first_pushes = FirstPushes(self._member.send_fingerprints)
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
         self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
@@ -275,6 +277,8 @@ class DistStore(KVStore):
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
             on_device = any(destination.on_device for destination in destinations)
             pushes = list(zip(keys, prepared, strict=True))
+            dense = ((key.key, push.round, push.flat) for key, push in pushes if not key.template.row_sparse)
+            self._first_pushes.observe(dense)
             handle = self._rounds.push(pushes, destinations, priority, (lambda: None) if on_device else finish)
         self._calls.leave_behind(handle, deferred)
         return self._deliveries.add(handle, finish) if on_device else handle
@@ -359,6 +363,10 @@ class DistStore(KVStore):
         """Wait until every rank has given its value for this topic. Raises MismatchError on all if they differ."""
         with self._opened():
             self._settings.agree(topic, value)
+
+    def expect_identical_pushes(self) -> None:
+        """Turn off the warning that this worker pushes the same values as another. Call it before the first push."""
+        self._first_pushes.stop()
 
     @property
     def chunk_elements(self) -> int:

@@ -69,7 +69,7 @@ def test_an_explicit_timeout_holds_for_busy_workers_too(make_cluster):
 
 def test_workers_in_different_calls_fail_after_the_ordinary_timeout(cluster):
     operations = [cluster.workers[0].barrier(1), pull(cluster.workers[1]), pull(cluster.workers[2])]
-    cluster.run_until(lambda: any(operation.done for operation in operations), 60)
+    cluster.run_until(lambda: any(operation.done for operation in operations), 70)  # a stall counts after 7.5 s
     first = next(operation for operation in operations if operation.done)
     assert re.search("missing the push of rank 0|not called yet by worker 1, 2", first.error.text)
 
