@@ -25,7 +25,7 @@ LONGEST_POLL = 1.0
 def attempt_name(store: Any, topic: str, rank: int, size: int, timeout: float) -> str:
     """Return the name that rank 0 draws in this call. Rank 0 returns at once, and answers the others in a thread.
 
-    `store` is a `torch.distributed.Store` with a prefix for this call, and `topic` names the call in errors.
+    `store` is a `torch.distributed.Store` with a prefix of its own, and `topic` names the call in errors.
     Raises JoinError if rank 0 has not called within `timeout` seconds.
     """
     if rank == 0:

@@ -23,6 +23,7 @@ from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wa
 from kvstore.launchers.torchrun import random_job
 
 _MEETINGS: Counter[str] = Counter()
+_ATTEMPT: list[str] = []  # the name of this attempt, once it is known
 
 
 def rank_and_size() -> tuple[int, int] | None:
@@ -40,14 +41,16 @@ class Rendezvous:
     """Processes tell each other one JSON value. All of them hold their meetings on a topic in the same order."""
 
     def __init__(self, topic: str, value: Any, timeout: float | None = None) -> None:
-        """Publish this process's value. Waits only for rank 0, which must take part. Raises JoinError."""
+        """Publish this process's value. Only a process's first meeting waits, and only for rank 0. Raises JoinError."""
         from torch.distributed import PrefixStore, distributed_c10d, get_rank, get_world_size
 
         _MEETINGS[topic] += 1
         self._topic = topic
-        store = PrefixStore(f"gradkv/{topic}/{_MEETINGS[topic]}", distributed_c10d._get_default_store())
-        timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
-        self.store = PrefixStore(attempt_name(store, topic, get_rank(), get_world_size(), timeout), store)
+        store = PrefixStore("gradkv/process_group", distributed_c10d._get_default_store())
+        if not _ATTEMPT:
+            timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
+            _ATTEMPT.append(attempt_name(store, topic, get_rank(), get_world_size(), timeout))
+        self.store = PrefixStore(f"{_ATTEMPT[0]}/{topic}/{_MEETINGS[topic]}", store)
         self.store.set(str(get_rank()), json.dumps(value))
 
     def values(self, ranks: Sequence[int], timeout: float) -> list[Any]:

@@ -70,6 +70,6 @@ def open_store(timeout: float) -> Any:
                 f"torchrun's store at MASTER_ADDR and MASTER_PORT did not respond within {timeout:g} s "
                 f"(KVSTORE_JOIN_TIMEOUT): {error}"
             ) from error
-        store = PrefixStore("gradkv", store)
+        store = PrefixStore("gradkv/torchrun", store)
         _STORE.append(PrefixStore(attempt_name(store, "kvstore.create", rank, size, timeout), store))
     return _STORE[0]

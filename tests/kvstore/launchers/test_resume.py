@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.checkpoint.periodic import Snapshot, jobs_resumed, resumed, write_part
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, jobs_resumed, resumed, write_part
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.launchers.resume import StartingPoint, find_starting_point
 
 
 def write(directory, number=100, job="00000000", earlier=(), parts=1):
     directory.mkdir(exist_ok=True)
-    snapshot = Snapshot(directory, number, job, parts)
+    snapshot = PeriodicCheckpoint(directory, number, job, parts)
     write_part(snapshot, 0, [], {"name": "sgd", "params": {}}, {}, earlier)
     return snapshot
 

@@ -74,7 +74,7 @@ def test_deadline_ends_a_wait_with_its_reason() -> None:
     harness.add("x", "later", sequence=2, deadline=6.0)
     assert harness.expire(5.0) == ["soon (KVSTORE_TIMEOUT sets the limit)"]
     assert harness.expire(5.5) == []
-    assert harness.expire(7.0) == ["later"]
+    assert harness.expire(7.0) == ["later (KVSTORE_TIMEOUT sets the limit)"]
     assert harness.left() == 0
 
 
