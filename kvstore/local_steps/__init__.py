@@ -1,1 +1,5 @@
-"""Local steps (DiLoCo) for arrays of any library."""
+"""Local steps (DiLoCo) for arrays of any library.
+
+`diloco` has the public class and the schedule of rounds, `fragment` the life cycle of one round, and `outer` the
+servers' part. Servers import only `outer` and `spectral`.
+"""

@@ -2,10 +2,10 @@
 
 Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", arXiv 2311.08105. One round:
 
-- Each worker w takes H steps with its inner optimizer, from the shared weights x to x_w.
+- Each worker w takes H steps with its inner optimizer, from the global weights x to x_w.
 - It pushes the pseudo-gradient x - x_w.
 - The servers average over the workers and take one step of the outer optimizer, `diloco`: SGD with Nesterov momentum.
-  By default they flatten the singular values of the mean first (`optimizer/spectral`).
+  By default they flatten the singular values of the mean first (`spectral`).
 - All workers continue from the new x. Their inner optimizers keep their state.
 
 A worker thus communicates once every H steps, and its traffic can be compressed to two bits per element.
@@ -15,57 +15,51 @@ while a round is in flight. When its result x is applied, x_w becomes x + (x_w -
 had when it was sent; x_w - x_s counts towards the next round. With `fragments`, groups of arrays synchronize at
 staggered steps, which spreads the traffic evenly.
 
-Weights y that the user loads between rounds (`set_weights`) are not treated as a pseudo-gradient. Before its next push,
-rank 0 sets the servers' x to y, uncompressed, and pushes y - x_w. Other workers need not know about it: their pushes
-stay small.
+An external update y, such as weights that the user loads between rounds (`set_weights`), is not a pseudo-gradient.
+Before its next push, rank 0 sets the servers' x to y, uncompressed, and pushes y - x_w. Other workers need not know
+about it: their pushes stay small.
 """
 
 from __future__ import annotations
 
-import math
-import zlib
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Annotated, Any, cast
+from enum import Enum, auto
+from typing import Annotated, Any
 from weakref import WeakKeyDictionary
 
-import numpy as np
 from msgspec import Meta
 
-from kvstore.compression.copies import LazyDifference, copy_past_caches
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ArrayError, ConfigError, KVStoreError
-from kvstore.local_steps.fragments import Fragment, dealt, is_void, wait_for_round
-from kvstore.local_steps.jumps import distance, warn_of_dropped
-from kvstore.local_steps.outer import aliased, is_default, outer_optimizer, sync_interval
-from kvstore.local_steps.pace import Pace, note_round, steps_after
-from kvstore.machines.handle import Handle
+from kvstore.errors import ConfigError, KVStoreError
+from kvstore.local_steps.arrays import broadcast, checksum, flatten, validate, write
+from kvstore.local_steps.balance import SPEEDS, Balancer
+from kvstore.local_steps.fragment import Fragment, is_aborted, partition
+from kvstore.local_steps.outer import Merge, is_default, outer_optimizer
+from kvstore.local_steps.settings import aliased, check_equal_on_all_ranks, sync_interval
+from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.machines.interrupts import held
-from kvstore.optimizer.rules import Decay, Merge
+from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 from kvstore.terms import Key
-from kvstore.values.arrays import (
-    Template,
-    check_match,
-    check_writable,
-    describe,
-    host_view,
-    is_immutable,
-    like,
-    write_into,
-)
-from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
-from kvstore.values.keys import mirrored, single_values
+from kvstore.values.arrays import describe, host_view
+from kvstore.values.dtypes import NDArray
 
-SPEEDS = "LocalSteps: speeds"
-"""The key of `Pace.speeds`."""
+_OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
+"""For each store, the token of the newest `LocalSteps`, which has set its optimizer, compression and keys."""
 
 
-_LATEST: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
-"""The token of the `LocalSteps` that was made last on each store, which has set its optimizer, compression and keys."""
+class _Phase(Enum):
+    """Says what the arrays are that the user passes next. `load_state_dict` leaves TRAINING until the next step."""
+
+    TRAINING = auto()
+    RESUMING = auto()
+    """The store has loaded the same checkpoint. The arrays are this worker's part of it, not an external update."""
+    RESUMING_WITHOUT_STORE = auto()
+    """The servers have other global weights. The arrays replace them, as an external update."""
 
 
 class LocalSteps:
@@ -77,8 +71,8 @@ class LocalSteps:
             weights = update(weights, batch)                # any inner optimizer; never reset it
             weights = local.step(weights)                   # every 100th call synchronizes
 
-    All ranks must create it at the same point and call `step` the same number of times. It sets the store's optimizer
-    and compression, so a store supports only one instance at a time: the one created last.
+    All ranks must create it at the same point with the same settings, and call `step` the same number of times. It sets
+    the store's optimizer and compression, so a store supports only one instance at a time: the one created last.
     """
 
     def __init__(
@@ -122,11 +116,12 @@ class LocalSteps:
             ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum or
                 the spectral merge.
             ArrayError: an array is read-only or not floating-point.
+            MismatchError: the workers' settings differ. Nothing has changed.
         """  # fmt: skip
         if not isinstance(kv, KVStore) or not kv.is_capable("optimizer") or kv.type.endswith("_async"):
             name = kv.type if isinstance(kv, KVStore) else type(kv).__name__
             raise ConfigError(f"LocalSteps requires a synchronous store such as 'dist_sync', got {name!r}")
-        named = _checked(arrays)
+        named = flatten(arrays)
         every = sync_interval(sync_every, every)
         learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
         momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
@@ -134,31 +129,27 @@ class LocalSteps:
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
+        schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
+        check_equal_on_all_ranks(kv, outer, compression_params, list(named), **schedule)
+
         self.kvstore = kv
         self.sync_every = self.every = every
         self.delay = delay
-        self.steps = 0
-        """Steps that the training has behind it. A worker in the place of a lost one, and a job that was resumed,
-        do not begin at 0: so train `while local.steps < total`."""
         self.frozen: Container[Key] = ()
         """The names of arrays that are no longer trained. The outer momentum does not move them."""
-        self._token = _take_over(kv, outer, compression_params)
-        self._balance = balance
-        self._pace = Pace(every, kv.rank, kv.num_workers)
-        if balance:
-            kv.broadcast(SPEEDS, self._pace.speeds, out=self._pace.speeds)
-        self._common = self._broadcast(named)
-        """What all workers went on from after the last round. Only pulls may write to it: it may be the store's."""
-        self.steps = steps_after(kv, kv.joined_at, every) if kv.joined_at else 0
+        self._token = _configure_store(kv, outer, compression_params)
+        self._balancer = Balancer(every, kv.rank, kv.num_workers) if balance else None
+        if self._balancer is not None:
+            kv.broadcast(SPEEDS, self._balancer.speeds, out=self._balancer.speeds)
+        self._fragments = partition(kv, broadcast(kv, named), fragments, every, self._balancer)
+        self._phase = _Phase.TRAINING
         self._synced = True
-        """Whether all workers have the same values, once they have applied the result of the last round."""
-        self._fragments = dealt(list(named), fragments, every)
-        self._loaded: dict[Key, NDArray] = {}
-        """Values from `set_weights` that wait for their next round."""
-        self._restored: bool | None = None
-        """From `load_state_dict` to the next step: whether the servers have the values that belong to that state."""
-        self.start = self._written(arrays, self._common.items())
-        """The arrays with rank 0's values: `arrays` itself, or new ones where nobody can write into them."""
+        """Whether all workers have the same weights, once they have applied the result of the last round."""
+        self.steps = steps_after(kv, kv.joined_at, every) if kv.joined_at else 0
+        """The step count. A replacement worker and a resumed job do not begin at 0, so train
+        `while local.steps < total`."""
+        self.start = write(arrays, self._global_weights().items())
+        """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Call it after each step of the inner optimizer. Every `sync_every` calls, it synchronizes the workers.
@@ -179,32 +170,31 @@ class LocalSteps:
         After the last two, no value has changed. Training may continue after them or after Ctrl-C, and the call counts
         as a step.
         """
-        self._check_latest()
-        steps, begin, end = self._due()
-        named = self._fitting(arrays) if begin or end or not self.steps or self._restored is False else {}
-        if self._restored is False:
-            self.set_weights(named)
-        self._restored = None
-        for fragment in self._fragments if not self.steps else ():
-            first = (distance(self._base(fragment, key), host_view(named[key], key)) for key in fragment.keys)
-            fragment.warnings.first_step = math.hypot(*first)
-        self.steps = steps
-        self._synced = bool(begin) and not self.delay and len(self._fragments) == 1
-        self._pace.count()
+        self._check_owner()
+        steps, starting, ending = self._schedule()
+        without_store = self._phase is _Phase.RESUMING_WITHOUT_STORE
+        weights = self._validate(arrays) if starting or ending or without_store or not self.steps else {}
+        if without_store:
+            self.set_weights(weights)
+        if not self.steps:
+            for fragment in self._fragments:
+                fragment.observe_first_step(weights)
+        self.steps, self._phase = steps, _Phase.TRAINING
+        self._synced = bool(starting) and not self.delay and len(self._fragments) == 1
+        if self._balancer is not None:
+            self._balancer.stop_timer()
         try:
-            with held(), self._borrowing():  # Ctrl-C ends waits only: all ranks have to begin equally many rounds
-                for fragment in begin:
-                    self._begin(fragment, named, waits=not self.delay)
-                if begin and self.kvstore.replaces:  # a replacement skips ahead to the others' step
-                    before = steps_after(self.kvstore, self.kvstore.round - 1, self.every)
-                    self.steps = max(self.steps, before - before % self.every + (begin[0].shift or self.every))
-                if begin and begin[0] is self._fragments[0]:
-                    note_round(self.kvstore, self.steps)
-                for fragment in end:
-                    self._wait(fragment)
-                return self._take_up(end, arrays, named) if end else arrays
+            with self._synchronizing():
+                for fragment in starting:
+                    fragment.prepare_sync(weights, self.steps, self.frozen, borrow=not self.delay)
+                if starting and self.kvstore.replaces:
+                    self._catch_up(starting[0])
+                if self._fragments[0] in starting:
+                    record_round(self.kvstore, self.steps)
+                return self._perform_sync(ending, arrays, weights)
         finally:
-            self._pace.go_on()
+            if self._balancer is not None:
+                self._balancer.start_timer()
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
@@ -212,33 +202,29 @@ class LocalSteps:
         It does nothing if they already have the same weights. Training may continue, with rounds at the usual steps.
         With `balance`, `steps` first advances to a multiple of `sync_every`. Result and errors are as in `step`.
         """
-        self._check_latest()
-        named = self._fitting(arrays)
-        if self._restored is False:
-            self.set_weights(named)
-        while self._balance and self.steps % self.every:  # ranks stop at different counts, so some may be a round ahead
+        self._check_owner()
+        weights = self._validate(arrays)
+        if self._phase is _Phase.RESUMING_WITHOUT_STORE:
+            self.set_weights(weights)
+        while self._balancer is not None and self.steps % self.sync_every:  # other ranks may be a round ahead
             arrays = self.step(arrays)
-        with held(), self._borrowing():
-            arrays = self._complete([fragment for fragment in self._fragments if fragment.sent], arrays)
-            if not self._synced:
-                named, self._restored, self._synced = self._fitting(arrays), None, True
-                fragments = [fragment for fragment in self._fragments if fragment.keys]
-                for fragment in fragments:
-                    self._begin(fragment, named, waits=True)
-                note_round(self.kvstore, self.steps)
-                arrays = self._complete(fragments, arrays)
-        return arrays
-
-    def _complete(self, fragments: list[Fragment], arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        for fragment in fragments:
-            self._wait(fragment)
-        return self._take_up(fragments, arrays, self._fitting(arrays))
+        with self._synchronizing():
+            pending = [fragment for fragment in self._fragments if fragment.pending is not None]
+            arrays = self._perform_sync(pending, arrays, self._validate(arrays))
+            if self._synced:
+                return arrays
+            weights, self._phase, self._synced = self._validate(arrays), _Phase.TRAINING, True
+            fragments = [fragment for fragment in self._fragments if fragment.global_weights]
+            for fragment in fragments:
+                fragment.prepare_sync(weights, self.steps, self.frozen, borrow=True)
+            record_round(self.kvstore, self.steps)
+            return self._perform_sync(fragments, arrays, weights)
 
     @property
     def syncs_next(self) -> bool:
         """Whether the next call of `step` sends weights or writes them."""
-        _, begin, end = self._due()
-        return bool(begin or end)
+        _, starting, ending = self._schedule()
+        return bool(starting or ending)
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -252,10 +238,15 @@ class LocalSteps:
         Raises:
             ParameterError, ArrayError: names, shapes or dtypes have changed.
         """
-        named = self._fitting(arrays, whole=False)
-        if not self._restored:  # otherwise they are this worker's part of the checkpoint
-            self._loaded |= {key: host_view(array, key).copy() for key, array in named.items()}
-            self._restored = False if self._restored is False and len(named) < len(self._common) else None
+        global_weights = self._global_weights()
+        weights = validate(arrays, global_weights, subset=True)
+        if self._phase is _Phase.RESUMING:
+            return
+        for fragment in self._fragments:
+            keys = [key for key in fragment.global_weights if key in weights]
+            fragment.external_updates |= {key: host_view(weights[key], key).copy() for key in keys}
+        if len(weights) == len(global_weights):
+            self._phase = _Phase.TRAINING
 
     def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Train a different set of arrays from now on. Every rank must call it with the same names, at the same step.
@@ -263,27 +254,21 @@ class LocalSteps:
         New arrays, and those with a different shape or dtype, get rank 0's values. The others are not affected. The
         result is as in `step`, and the errors are as in the constructor.
         """
-        named = _checked(arrays)
-        forms = {key: describe(array, key) for key, array in named.items()}
-        kept = {
-            key: common
-            for key, common in self._common.items()
-            if key in forms and (forms[key].shape, forms[key].dtype) == (common.shape, common.dtype)
+        named = flatten(arrays)
+        templates = {key: describe(array, key) for key, array in named.items()}
+        unchanged = {
+            key
+            for key, array in self._global_weights().items()
+            if key in templates and (templates[key].shape, templates[key].dtype) == (array.shape, array.dtype)
         }
         for fragment in self._fragments:
-            if fragment.answer is not None:
-                is_void(fragment.answer)  # waits for the round in flight
-        new = self._broadcast({key: array for key, array in named.items() if key not in kept})
+            fragment.join()
+        added = broadcast(self.kvstore, {key: array for key, array in named.items() if key not in unchanged})
         for fragment in self._fragments:
-            fragment.keys = [key for key in fragment.keys if key in kept]
-            by_key: list[dict[Key, Any]] = [*fragment.sent, fragment.loaded, fragment.gaps, self._loaded]
-            for values in by_key:
-                for key in values.keys() - kept.keys():
-                    del values[key]
-        for key in new:
-            min(self._fragments, key=lambda fragment: len(fragment.keys)).keys.append(key)
-        self._common = kept | new
-        return self._written(arrays, new.items())
+            fragment.retain(unchanged)
+        for key, array in added.items():
+            min(self._fragments, key=lambda fragment: len(fragment.global_weights)).global_weights[key] = array
+        return write(arrays, added.items())
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's state: its step count and, if a round is in flight, the values that it sent.
@@ -291,15 +276,14 @@ class LocalSteps:
         It waits for such a round, which may be aborted. `kv.save(path)` saves the model and the outer momentum on the
         servers. With both, and the worker's own arrays and inner optimizer, training resumes bit for bit.
         """
-        sent: dict[Key, NDArray] = {}
-        loaded, synced = dict(self._loaded), self._synced
+        state: dict[str, Any] = {"steps": self.steps, "sent": {}, "loaded": {}, "synced": self._synced}
         for fragment in self._fragments:
-            void = fragment.answer is not None and is_void(fragment.answer)
-            loaded, synced = (fragment.loaded | loaded, False) if void else (loaded, synced)
-            for values in fragment.sent[:-1] if void else fragment.sent:
-                sent |= values
-        checksum = _checksum(self._common.values())
-        return {"steps": self.steps, "sent": sent, "loaded": loaded, "checksum": checksum, "synced": synced}
+            aborted = is_aborted(fragment.join())
+            sent, external_updates = fragment.state(aborted)
+            state["sent"] |= sent
+            state["loaded"] |= external_updates
+            state["synced"] &= not aborted
+        return state | {"checksum": checksum(self._global_weights().values())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a `state_dict`. Call `kv.load(path)` before it, and restore the worker's own arrays after it.
@@ -309,181 +293,89 @@ class LocalSteps:
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
         for fragment in self._fragments:
-            if fragment.answer is not None:
-                is_void(fragment.answer)  # a round in flight must not write later
-        self.kvstore.pull(list(self._common), out=list(self._common.values()))
+            fragment.join()
+        global_weights = self._global_weights()
+        self.kvstore.pull(list(global_weights), out=list(global_weights.values()))
         self.steps = state["steps"]
         if "checksum" in state:
-            self._restored = state["checksum"] == _checksum(self._common.values())
+            store_matches = state["checksum"] == checksum(global_weights.values())
         else:  # written by an earlier version
-            self._restored = self.kvstore.round > 0 or self.steps < self.every
-        self._synced = self._restored and bool(state.get("synced"))
-        sent, loaded = (state.get(part, {}) if self._restored else {} for part in ("sent", "loaded"))
-        self._loaded = {key: host_view(loaded[key], key) for key in self._common if key in loaded}
+            store_matches = self.kvstore.round > 0 or self.steps < self.sync_every
+        self._phase = _Phase.RESUMING if store_matches else _Phase.RESUMING_WITHOUT_STORE
+        self._synced = store_matches and bool(state.get("synced"))
+        sent, external_updates = (state.get(part, {}) if store_matches else {} for part in ("sent", "loaded"))
         for fragment in self._fragments:
-            values = {key: host_view(sent[key], key) for key in fragment.keys if key in sent}
-            fragment.sent, fragment.answer, fragment.loaded, fragment.gaps = [values] if values else [], None, {}, {}
+            fragment.load_state(sent, external_updates)
 
-    def _check_latest(self) -> None:
-        if _LATEST[self.kvstore] is not self._token:
+    def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
+        """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
+        steps = self.steps + 1 if self._balancer is None else self._balancer.next_step(self.steps)
+        starting, ending = [], []
+        for fragment in self._fragments:
+            if not fragment.global_weights and fragment.balancer is None:
+                continue  # `rebind` has removed its arrays
+            # With `balance`, a step may pass the count at which a round begins.
+            rounds, age = divmod(steps - fragment.offset, self.sync_every)
+            if starts := rounds > (self.steps - fragment.offset) // self.sync_every:
+                starting.append(fragment)
+            if age >= self.delay and (starts or fragment.pending is not None):
+                ending.append(fragment)
+        return steps, starting, ending
+
+    @contextmanager
+    def _synchronizing(self) -> Iterator[None]:
+        """Let Ctrl-C interrupt only waits, since all ranks must begin the same rounds. Those may borrow the weights."""
+        with held():
+            try:
+                yield
+            finally:
+                for fragment in self._fragments:
+                    fragment.copy_borrowed()
+
+    def _perform_sync(
+        self, fragments: list[Fragment], arrays: Mapping[Any, Any], weights: Mapping[Key, Any]
+    ) -> Mapping[Any, Any]:
+        """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
+        if not fragments:
+            return arrays
+        try:
+            for fragment in fragments:
+                fragment.wait()
+        except KVStoreError as error:
+            self._synced &= not is_aborted(error)
+            raise
+        arrays = write(arrays, (pair for fragment in fragments for pair in fragment.result(weights)))
+        for fragment in fragments:
+            fragment.end_round()
+        return arrays
+
+    def _catch_up(self, pushed: Fragment) -> None:
+        """Advance a replacement worker's step count to that of the round that it has just joined."""
+        previous = steps_after(self.kvstore, self.kvstore.round - 1, self.sync_every)
+        self.steps = max(self.steps, previous - previous % self.sync_every + (pushed.offset or self.sync_every))
+
+    def _global_weights(self) -> dict[Key, NDArray]:
+        return {key: array for fragment in self._fragments for key, array in fragment.global_weights.items()}
+
+    def _validate(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
+        return validate(arrays, self._global_weights())
+
+    def _check_owner(self) -> None:
+        if _OWNERS[self.kvstore] is not self._token:
             raise ConfigError(
                 f"a newer LocalSteps has taken over this {self.kvstore.type!r} store, which supports only one at a "
                 "time: create one for the arrays of all models, LocalSteps(kv, {'first': ..., 'second': ...})"
             )
 
-    def _broadcast(self, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
-        """Return rank 0's values on the host, in the store's own copy if it has one. Writable arrays get them too."""
-        outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
-        if outs:
-            self.kvstore.broadcast(list(named), list(named.values()), out=list(outs.values()))
-        lent = {key: self.kvstore.borrow_pulled_copy(key) for key in outs}
-        return {
-            key: host_view(out, key).copy() if lent[key] is None else lent[key].reshape(describe(out, key).shape)
-            for key, out in outs.items()
-        }
 
-    @contextmanager
-    def _borrowing(self) -> Iterator[None]:
-        """Rounds that end within this block need no copy of the weights that they sent, unless they fail."""
-        try:
-            yield
-        finally:
-            for fragment in self._fragments:
-                fragment.keep_sent()
-
-    def _due(self) -> tuple[int, list[Fragment], list[Fragment]]:
-        """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
-        steps = self._pace.after(self.steps)
-        begin, end = [], []
-        for fragment in self._fragments:
-            if not fragment.keys and not (self._balance and fragment is self._fragments[0]):
-                continue  # `rebind` has removed its arrays
-            # A fragment's rounds begin at `shift` plus multiples of `every`. With `balance` a step may jump past one.
-            rounds, age = divmod(steps - fragment.shift, self.every)
-            if begins := rounds > (self.steps - fragment.shift) // self.every:
-                begin.append(fragment)
-            if age >= self.delay and (begins or fragment.sent):
-                end.append(fragment)
-        return steps, begin, end
-
-    def _base(self, fragment: Fragment, key: Key) -> NDArray:
-        """Return the values from which this worker's progress counts: loaded, last sent, or the common ones."""
-        sent = fragment.sent[-1] if fragment.sent else {}
-        return self._loaded.get(key, sent.get(key, self._common[key]))
-
-    def _begin(self, fragment: Fragment, named: Mapping[Key, Any], waits: bool) -> None:
-        """Send what this worker has learnt since it last did, or since the common values. Errors surface in `_wait`."""
-        values = {
-            key: host_view(named[key], key) if waits else host_view(named[key], key).copy() for key in fragment.keys
-        }
-        progress: list[Any] = [LazyDifference(self._base(fragment, key), value) for key, value in values.items()]
-        sizes = {key: change.norm for key, change in zip(values, progress, strict=True)}
-        fragment.warnings.round(math.hypot(*sizes.values()), self.steps)
-        fragment.loaded = {key: self._loaded.pop(key) for key in fragment.keys if key in self._loaded}
-        fragment.pin({key for key, size in sizes.items() if not size and key in self.frozen}, self._common)
-        leads = self.kvstore.rank == self.kvstore.workers[0]
-        fragment.gaps = {
-            key: max(distance(array, self._common[key]) / 2, 4 * sizes[key])
-            for key, array in fragment.loaded.items()
-            if sizes[key] and not leads
-        }
-        fragment.sent, fragment.borrowed = [*fragment.sent[-1:], values], waits
-        keys, common = list(fragment.keys), [self._common[key] for key in fragment.keys]
-        if self._balance and fragment is self._fragments[0]:
-            keys, common = [*keys, SPEEDS], [*common, self._pace.speeds]
-            progress = [*progress, self._pace.take_own_speed()]
-        try:
-            if fragment.loaded and leads:
-                self.kvstore.set_value(list(fragment.loaded), list(fragment.loaded.values()), reset_optimizer=True)
-            fragment.answer = self.kvstore.pushpull_async(keys, progress, out=common)
-        except KVStoreError as error:
-            fragment.answer = Handle("a round of LocalSteps")
-            fragment.answer.fail(error)
-
-    def _wait(self, fragment: Fragment) -> None:
-        """Wait for the new common values. What was sent has arrived also if this fails, unless the round is void."""
-        answer, fragment.answer = fragment.answer, None
-        if answer is None:  # an earlier wait failed, or state was loaded: pull the result again
-            answer = self.kvstore.pull_async(fragment.keys, out=[self._common[key] for key in fragment.keys])
-        if is_void(answer):
-            fragment.sent.pop()
-            fragment.borrowed = False
-            self._synced = False
-            self._loaded = fragment.loaded | self._loaded
-        wait_for_round(answer)
-        warn_of_dropped(fragment.loaded, fragment.gaps, self._common)
-        fragment.loaded, fragment.gaps = {}, {}
-        if fragment is self._fragments[0]:
-            self._pace.adapt_to_speeds()
-
-    def _take_up(
-        self, fragments: list[Fragment], arrays: Mapping[Any, Any], named: Mapping[Key, Any]
-    ) -> Mapping[Any, Any]:
-        """Go on from the new common values, with what the worker has learnt since it sent its own."""
-        values = (
-            (key, self._common[key] if fragment.borrowed else self._common[key] + (host_view(named[key], key) - sent))
-            for fragment in fragments
-            for key, sent in fragment.sent[-1].items()
-            if key not in self._loaded  # weights that were loaded since take the place of this result
-        )
-        written = self._written(arrays, values)
-        for fragment in fragments:
-            fragment.sent = []
-        return written
-
-    def _fitting(self, arrays: Mapping[Any, Any], whole: bool = True) -> dict[Key, Any]:
-        """Return the arrays by name, in their first order. Raises unless they are like the first ones, or a part."""
-        named = _checked(arrays)
-        if differing := named.keys() ^ self._common.keys() if whole else named.keys() - self._common.keys():
-            listed = ", ".join(sorted(map(str, differing))[:3])
-            allowed = (
-                f"the names that were passed initially; these differ: {listed}. Call rebind if the model has changed"
-            )
-            raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
-        for key, array in named.items():
-            first = Template(self._common[key].shape, self._common[key].dtype)
-            check_match(first, array, key, "call rebind if the model has changed: the array")
-        return {key: named[key] for key in self._common if key in named}
-
-    def _written(self, arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
-        """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
-        named, renewed = dict(single_values(arrays, None, "LocalSteps")), False
-        for key, value in values:
-            if is_immutable(named[key]):
-                named[key], renewed = like(describe(named[key], key), value), True
-            else:
-                write_into(named[key], value, key, copy=copy_past_caches)
-        return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if renewed else arrays
-
-
-def _take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
+def _configure_store(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
     """Set the store's optimizer and compression, and return the token of its new owner."""
     kv.set_optimizer(outer)
     if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
         kv.restore_optimizer_settings()
-    token = _LATEST[kv] = object()
+    token = _OWNERS[kv] = object()
     if compression_params is not None:
         kv.set_gradient_compression(compression_params)
     elif kv.is_capable("compression"):
         kv.clear_gradient_compression()
     return token
-
-
-def _checked(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-    """Return the arrays by name. Raises unless they are floating-point, and either writable or immutable by nature."""
-    if not isinstance(arrays, Mapping) or not arrays:
-        allowed = "a mapping from names to arrays, such as dict(enumerate(arrays))"
-        raise wrong_parameter("LocalSteps", "arrays", type(arrays), allowed)
-    named = dict(single_values(arrays, None, "LocalSteps"))
-    for key, array in named.items():
-        template = describe(array, key) if is_immutable(array) else check_writable(array, key)
-        if not is_float(template.dtype):
-            raise ArrayError(
-                f"key {key!r} has dtype {template.dtype.name}: only floating-point arrays can be trained", key=key
-            )
-    return named
-
-
-def _checksum(arrays: Iterable[NDArray]) -> int:
-    """Return a number that depends on the arrays' bytes, and not on their order."""
-    return sum(zlib.crc32(as_bytes_view(np.ravel(array))) for array in arrays)

@@ -1,4 +1,4 @@
-"""The settings of `LocalSteps`: their names, and the outer optimizer that they stand for.
+"""The outer optimizer: the step that the servers take with the mean pseudo-gradient, and its default settings.
 
 The default is the spectral merge, and gains momentum over the first rounds. Momentum multiplies the effective outer
 learning rate, which pays in long runs and harms short ones, such as most fine-tuning (docs/measured/outer.md).
@@ -7,17 +7,73 @@ learning rate, which pays in long runs and harms short ones, such as most fine-t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal, TypeAlias
 
+import numpy as np
 from msgspec import Meta
 
+from kvstore.compression.kernels.choose import kernels_for
+from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import feedback_enabled, make_codec
-from kvstore.optimizer.rules import Merge
-from kvstore.optimizer.spec import OptimizerSpec, make_spec
+from kvstore.local_steps.settings import sync_interval as sync_interval  # TEMPORARY
+from kvstore.local_steps.spectral import flatten_spectra
+from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
+from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
 from kvstore.parameters import convert_value, wrong_parameter
+from kvstore.terms import Key
 
-LONG = 50
+Merge: TypeAlias = Literal["spectral", "mean"]
+
+
+class DilocoParams(MomentumParams, frozen=True, kw_only=True):
+    """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
+
+    With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
+    With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first. None is "mean".
+    """
+
+    learning_rate: Annotated[float, Meta(ge=0)] = 0.7
+    momentum: Decay = 0.9
+    momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
+    merge: Merge | None = None
+
+
+class Diloco(MomentumRule[DilocoParams]):
+    """The outer step of local training (Douillard 2023, arXiv 2311.08105, algorithm 1), as `LocalSteps` uses it.
+
+    m <- momentum * m + g;  w <- w - lr * (g + momentum * m), where wd * w is added to g first. The gradient is the mean
+    over the workers that contributed, not their sum. This is Nesterov's momentum as PyTorch has it: unlike that of
+    `nag` it does not contain the learning rate, so a schedule acts at once.
+    """
+
+    Params = DilocoParams
+    mean = True
+    pull_feedback = False
+
+    def update(
+        self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
+    ) -> Array:
+        if self.params.merge == "spectral":
+            flatten_spectra(grad, shape, offset)
+        return super().update(key, shape, offset, value, grad, state, step)
+
+    def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
+        number = value.dtype.type
+        self.rescale(grad)
+        if rates.wd:
+            grad += value * number(rates.wd)
+        if not self.params.momentum:
+            grad *= number(rates.lr)
+            return value - grad
+        warmup = self.params.momentum_warmup
+        share = 1.0 if warmup is None else min(1.0, (rates.step - 1) / warmup)
+        kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
+        factor = number(self.params.momentum * share * share)
+        return kernels.nesterov(value, grad, state["momentum"], factor, number(rates.lr))
+
+
+MOMENTUM_MIN_STEPS = 50
 """With fewer steps between rounds, there is no outer momentum unless it is asked for."""
 DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.5, momentum_warmup=16, merge="spectral")
 _WITHOUT_MOMENTUM = make_spec(DEFAULT, momentum=0.0, momentum_warmup=None)
@@ -40,7 +96,7 @@ def outer_optimizer(
     """
     if merge is not None:
         merge = convert_value(merge, Merge, "outer_merge", "LocalSteps")
-    if (codec := _codec_with_residual(compression_params)) and momentum:
+    if (codec := _codec_with_error_feedback(compression_params)) and momentum:
         allowed = (
             "{'type': 'auto'} or another codec without error feedback, or momentum=0: this codec delays part of "
             "each update by several rounds, and the outer momentum amplifies it, which ruins training"
@@ -53,10 +109,10 @@ def outer_optimizer(
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
     if lr is None and momentum is None and not codec:
-        default = _WITHOUT_MOMENTUM if sync_every < LONG else DEFAULT
+        default = _WITHOUT_MOMENTUM if sync_every < MOMENTUM_MIN_STEPS else DEFAULT
         return default if merge is None else make_spec(default, merge=merge)
     if momentum is None:
-        momentum = 0.0 if codec or sync_every < LONG else 0.9
+        momentum = 0.0 if codec or sync_every < MOMENTUM_MIN_STEPS else 0.9
     if lr is None:
         lr = 0.7 if momentum else 1.0
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
@@ -67,22 +123,7 @@ def is_default(spec: OptimizerSpec) -> bool:
     return spec is DEFAULT or spec is _WITHOUT_MOMENTUM
 
 
-def sync_interval(sync_every: int | None, every: int | None) -> int:
-    """Return the number of steps between rounds, given by either name. Raises ParameterError."""
-    return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
-
-
-def aliased(annotation: Any, **values: object) -> Any:
-    """Return the checked value of a parameter with two names, the standard one first; None if neither was given."""
-    given = [name for name, value in values.items() if value is not None]
-    if len(given) > 1:
-        name, alias = given
-        allowed = f"only one of {name!r} and its alias {alias!r}"
-        raise wrong_parameter("LocalSteps", alias, values[alias], allowed)
-    return convert_value(values[given[0]], annotation, given[0], "LocalSteps") if given else None
-
-
-def _codec_with_residual(compression_params: Mapping[str, Any] | str | None) -> str | None:
+def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:
     for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
         codec = make_codec(params)
         if feedback_enabled(codec) or codec.accumulates or params.momentum > 0:

@@ -1,9 +1,10 @@
-"""The update rules sgd, nag, signum and diloco; others are in `adaptive`. Names, defaults, formulas and order of
-rounding are those of MXNet 1.9.1.
+"""The update rules sgd, nag and signum. Names, defaults, formulas and order of rounding are those of MXNet 1.9.1.
+
+The adaptive rules are in `adaptive`, and diloco is in `kvstore.local_steps.outer`.
 
 Every rule works element by element with single correctly rounded operations, so results do not depend on how a key is
-cut into chunks; the exception is diloco's spectral merge. Scalars are rounded to the value's dtype first, as MXNet
-does. Below, g is clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
+cut into chunks. Scalars are rounded to the value's dtype first, as MXNet does. Below, g is
+clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
 """
 
 from __future__ import annotations
@@ -14,16 +15,13 @@ from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
 import numpy as np
 from msgspec import Meta
 
-from kvstore.compression.kernels.choose import kernels_for
-from kvstore.compression.kernels.reference import outer as reference
 from kvstore.optimizer.spec import Array, Optimizer, OptimizerParams, State
-from kvstore.optimizer.spectral import flatten_spectra
 from kvstore.terms import Key
 
 P = TypeVar("P", bound=OptimizerParams)
 Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]  # anything smaller is 0 in float32, and 0 / 0 would follow
-Merge: TypeAlias = Literal["spectral", "mean"]
+Merge: TypeAlias = Literal["spectral", "mean"]  # TEMPORARY: import it from kvstore.local_steps.outer
 
 
 class Rates(NamedTuple):
@@ -135,53 +133,6 @@ class Nag(Sgd):
         ahead += value - momentum
         momentum -= (ahead * wd + grad) * lr
         return ahead
-
-
-class DilocoParams(MomentumParams, frozen=True, kw_only=True):
-    """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
-
-    With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
-    With `merge="spectral"`, the mean of a dense key goes through `optimizer/spectral` first. None is "mean".
-    """
-
-    learning_rate: Annotated[float, Meta(ge=0)] = 0.7
-    momentum: Decay = 0.9
-    momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
-    merge: Merge | None = None
-
-
-class Diloco(MomentumRule[DilocoParams]):
-    """The outer step of local training (Douillard 2023, arXiv 2311.08105, algorithm 1), as `LocalSteps` uses it.
-
-    m <- momentum * m + g;  w <- w - lr * (g + momentum * m), where wd * w is added to g first. The gradient is the mean
-    over the workers that contributed, not their sum. This is Nesterov's momentum as PyTorch has it: unlike that of
-    `nag` it does not contain the learning rate, so a schedule acts at once.
-    """
-
-    Params = DilocoParams
-    mean = True
-    pull_feedback = False
-
-    def update(
-        self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
-    ) -> Array:
-        if self.params.merge == "spectral":
-            flatten_spectra(grad, shape, offset)
-        return super().update(key, shape, offset, value, grad, state, step)
-
-    def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
-        number = value.dtype.type
-        self.rescale(grad)
-        if rates.wd:
-            grad += value * number(rates.wd)
-        if not self.params.momentum:
-            grad *= number(rates.lr)
-            return value - grad
-        warmup = self.params.momentum_warmup
-        share = 1.0 if warmup is None else min(1.0, (rates.step - 1) / warmup)
-        kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
-        factor = number(self.params.momentum * share * share)
-        return kernels.nesterov(value, grad, state["momentum"], factor, number(rates.lr))
 
 
 class SignumParams(MomentumParams, frozen=True, kw_only=True):

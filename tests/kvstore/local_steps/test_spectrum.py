@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.choose import host_folder
-from kvstore.optimizer import spectral
+from kvstore.local_steps import spectral
 
 
 @pytest.fixture

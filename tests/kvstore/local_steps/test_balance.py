@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps import pace
+from kvstore.local_steps import balance
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -30,7 +30,7 @@ class Clock(threading.local):
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(pace, "time", clock)
+    monkeypatch.setattr(balance, "time", clock)
     return clock
 
 
@@ -60,22 +60,22 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
 
 
 def test_speeds_that_come_late_count_at_once() -> None:
-    mine = pace.Pace(10, 0, 2)
-    assert mine.after(0) == 1
-    mine.speeds[:] = 20, 100
-    mine.adapt_to_speeds()  # two steps to a round
+    balancer = balance.Balancer(10, 0, 2)
+    assert balancer.next_step(0) == 1
+    balancer.speeds[:] = 20, 100
+    balancer.rebalance()  # two steps to a round
     for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
-        assert mine.after(steps) == following
+        assert balancer.next_step(steps) == following
 
 
 def test_steps_add_up_to_rounds_at_any_pace() -> None:
     for speeds in ([7, 100], [100, 100], [1, 1000], [99, 100], [0, 5]):
-        mine = pace.Pace(30, 0, 2)
-        mine.speeds[:] = speeds
-        mine.adapt_to_speeds()
+        balancer = balance.Balancer(30, 0, 2)
+        balancer.speeds[:] = speeds
+        balancer.rebalance()
         steps, passed = 0, [0]
         while steps < 90:
-            steps = mine.after(steps)
+            steps = balancer.next_step(steps)
             passed.append(steps)
         assert {30, 60, 90} <= set(passed), "it meets the others at every round"
         assert len(passed) - 1 == 3 * max(round(30 * (speeds[0] or 5) / max(speeds)), 1)

@@ -241,11 +241,11 @@ class FailingStore(LocalStore):
         return handle
 
 
-VOID = NonFiniteError("NaN on another rank", round=2)
+ABORTED = NonFiniteError("NaN on another rank", round=2)
 
 
 @pytest.mark.parametrize(("delay", "fragments"), [(0, 1), (2, 1), (2, 2)])
-@pytest.mark.parametrize("error", [VOID, OperationTimeoutError("late"), KeyboardInterrupt()], ids=repr)
+@pytest.mark.parametrize("error", [ABORTED, OperationTimeoutError("late"), KeyboardInterrupt()], ids=repr)
 def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, fragments: int) -> None:
     """A worker alone, with plain averaging, always goes on from its own values. All ranks begin equally many rounds."""
     store, weights = FailingStore(), {"a": np.zeros(3, "f4"), "b": np.zeros(3, "f4")}
@@ -264,14 +264,14 @@ def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, 
     assert sorted(store.begun) == ["a"] * 4 + ["b"] * 4
 
 
-def test_a_checkpoint_knows_that_a_round_is_void(tmp_path: Path) -> None:
+def test_a_checkpoint_knows_that_a_round_is_aborted(tmp_path: Path) -> None:
     """Taken before the worker is told of it, which it would be two steps after the round began."""
     settings: dict[str, Any] = {"every": 4, "delay": 2, "compression_params": None}
     store, weights = FailingStore(), {"w": np.zeros(3, "f4")}
     local = kvstore.LocalSteps(store, weights, **settings)
     for step in range(1, 10):
         weights["w"] += 1
-        store.error = VOID if step == 8 else None
+        store.error = ABORTED if step == 8 else None
         local.step(weights)
     state = local.state_dict()
     store.save(tmp_path / "servers")
@@ -376,7 +376,7 @@ def test_an_asynchronous_store_is_refused(make_job: Any) -> None:
         kvstore.LocalSteps(make_job(1, 1, "dist_async").stores[0], {"w": np.ones(3, "f4")})
 
 
-@pytest.mark.parametrize("error", [None, VOID], ids=repr)
+@pytest.mark.parametrize("error", [None, ABORTED], ids=repr)
 @pytest.mark.parametrize("at", [0, 5, 7])
 def test_set_weights_bypasses_the_outer_optimizer(at, error):
     """At the start, while a round is in flight, and between rounds; also if the round that carries it is void."""

@@ -5,9 +5,9 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps.pace import Pace
+from kvstore.local_steps.balance import Balancer
 from tests.kvstore.conftest import make_job, wait_for_snapshot
-from tests.kvstore.optimizer.test_local_steps import advance, start
+from tests.kvstore.local_steps.test_diloco import advance, start
 
 __all__ = ["make_job"]
 
@@ -44,7 +44,9 @@ def test_the_last_round_is_the_mean_and_happens_once(make_job):
 def test_workers_end_with_the_same_weights_and_can_continue(make_job, monkeypatch, settings):
     """With `balance`, rank 1 takes two steps per round, and so passes the second fragment's turn at step 13."""
     if "balance" in settings:
-        monkeypatch.setattr(Pace, "adapt_to_speeds", lambda pace: setattr(pace, "_mine", 2 if pace._rank else 6))
+        monkeypatch.setattr(
+            Balancer, "rebalance", lambda self: setattr(self, "_steps_per_round", 2 if self._rank else 6)
+        )
 
     def train(store):
         weights, found = start(), []

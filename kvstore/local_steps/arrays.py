@@ -1,0 +1,83 @@
+"""Validates and writes the user's arrays, and creates the host copy of the global weights."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any, cast
+
+import numpy as np
+
+from kvstore.compression.copies import copy_past_caches
+from kvstore.errors import ArrayError
+from kvstore.parameters import wrong_parameter
+from kvstore.store import KVStore
+from kvstore.terms import Key
+from kvstore.values.arrays import (
+    Template,
+    check_match,
+    check_writable,
+    describe,
+    host_view,
+    is_immutable,
+    like,
+    write_into,
+)
+from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
+from kvstore.values.keys import mirrored, single_values
+
+
+def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
+    """Return the arrays by name. Raises unless they are floating-point, and either writable or of an immutable type."""
+    if not isinstance(arrays, Mapping) or not arrays:
+        allowed = "a mapping from names to arrays, such as dict(enumerate(arrays))"
+        raise wrong_parameter("LocalSteps", "arrays", type(arrays), allowed)
+    named = dict(single_values(arrays, None, "LocalSteps"))
+    for key, array in named.items():
+        template = describe(array, key) if is_immutable(array) else check_writable(array, key)
+        if not is_float(template.dtype):
+            raise ArrayError(
+                f"key {key!r} has dtype {template.dtype.name}: only floating-point arrays can be trained", key=key
+            )
+    return named
+
+
+def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, NDArray], *, subset: bool = False) -> dict[Key, Any]:
+    """Return the arrays by name. Raises unless their names, shapes and dtypes are those of `expected`, or a subset."""
+    named = flatten(arrays)
+    if differing := named.keys() - expected.keys() if subset else named.keys() ^ expected.keys():
+        listed = ", ".join(sorted(map(str, differing))[:3])
+        allowed = f"the names that were passed initially; these differ: {listed}. Call rebind if the model has changed"
+        raise wrong_parameter("LocalSteps", "arrays", list(named), allowed)
+    for key, array in named.items():
+        template = Template(expected[key].shape, expected[key].dtype)
+        check_match(template, array, key, "call rebind if the model has changed: the array")
+    return named
+
+
+def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
+    """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
+    named, replaced = dict(single_values(arrays, None, "LocalSteps")), False
+    for key, value in values:
+        if is_immutable(named[key]):
+            named[key], replaced = like(describe(named[key], key), value), True
+        else:
+            write_into(named[key], value, key, copy=copy_past_caches)
+    return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if replaced else arrays
+
+
+def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
+    """Return rank 0's values on the host, in the store's own copy if it has one. Writable arrays get them too."""
+    outs = {key: host_view(array, key).copy() if is_immutable(array) else array for key, array in named.items()}
+    if outs:
+        kv.broadcast(list(named), list(named.values()), out=list(outs.values()))
+    borrowed = {key: kv.borrow_pulled_copy(key) for key in outs}
+    return {
+        key: host_view(out, key).copy() if borrowed[key] is None else borrowed[key].reshape(describe(out, key).shape)
+        for key, out in outs.items()
+    }
+
+
+def checksum(arrays: Iterable[NDArray]) -> int:
+    """Return a number that depends on the arrays' bytes, and not on their order."""
+    return sum(zlib.crc32(as_bytes_view(np.ravel(array))) for array in arrays)

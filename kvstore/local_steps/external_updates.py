@@ -1,0 +1,69 @@
+"""Warnings about external updates: weights that were loaded or reinitialized, not trained.
+
+`LocalSteps` cannot see what changed an array. Weights that were loaded without `set_weights` would be compressed and
+averaged like a pseudo-gradient. The checks here are heuristics, so they only warn.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+import numpy as np
+
+from kvstore.compression.copies import LazyDifference
+from kvstore.terms import Key
+from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
+
+MIN_STEPS = 10
+"""With fewer steps in the first round, one of them may well account for all of its pseudo-gradient."""
+MAX_GROWTH = 20
+"""A pseudo-gradient that is this many times larger than all earlier ones is suspect."""
+
+
+class UpdateDetector:
+    """Warns once if the norms of a fragment's pseudo-gradients suggest an external update that was not reported."""
+
+    def __init__(self, sync_every: int) -> None:
+        self.first_step_norm = 0.0
+        """The norm of the first step's update."""
+        self._sync_every = sync_every
+        self._largest_norm = 0.0
+        self._rounds = 0
+        self._warned = False
+
+    def observe(self, norm: float, steps: int) -> None:
+        """Check the norm of a pseudo-gradient that is sent at step count `steps`."""
+        if self._largest_norm:
+            suspect = norm > MAX_GROWTH * self._largest_norm
+        else:
+            long_first_round = not self._rounds and min(steps, self._sync_every) >= MIN_STEPS
+            suspect = long_first_round and self.first_step_norm > 0.9 * norm
+        if suspect and not self._warned:
+            self._warned = True
+            log.warning(
+                "the weights changed abruptly before step %d, and the change is compressed and averaged like a "
+                "pseudo-gradient. If weights were loaded or reinitialized, call LocalSteps.set_weights immediately "
+                "afterwards", steps,
+            )  # fmt: skip
+        self._rounds += 1
+        if steps >= self._sync_every and np.isfinite(norm):
+            self._largest_norm = max(self._largest_norm, norm)
+
+
+def warn_if_overridden(
+    updates: Mapping[Key, NDArray], tolerances: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
+) -> None:
+    """Warn if the new global weights are farther from this worker's external updates than training explains."""
+    if keys := [key for key, limit in tolerances.items() if distance(updates[key], global_weights[key]) > limit]:
+        log.warning(
+            "this worker replaced the values of %d arrays, such as %r, but rank 0 has different values, which take "
+            "precedence: load the same weights on every rank, and reinitialize with the same seed",
+            len(keys), keys[0],
+        )  # fmt: skip
+
+
+def distance(first: NDArray, second: NDArray) -> float:
+    return LazyDifference(first, second).norm
