@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from kvstore.compression.policy import CompressionPolicy, policy_to_json
+from kvstore.compression.registry import params_to_strings, parse_params, type_name
 from kvstore.optimizer.agreement import agree_on_settings
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.parameters import convert_value, wrong_parameter
@@ -40,16 +40,15 @@ def check_equal_on_all_ranks(
     **schedule: int,
 ) -> None:
     """Raise MismatchError unless all workers have these settings. Defaults are compared by their effective values."""
-    policy = None if compression_params is None else CompressionPolicy.parse(compression_params)
-    compression = json.loads(policy_to_json(policy)) or {"params": None, "per_key": []}
-    settings = {
+    settings: dict[str, object] = {
         **schedule,
         "outer_lr": outer.params["learning_rate"],
         "outer_momentum": outer.params["momentum"],
         "outer momentum warm-up": outer.params.get("momentum_warmup"),
         "outer_merge": outer.params.get("merge") or "mean",
-        "compression_params": (compression["params"] or {"type": "none"}) | dict(compression["per_key"]),
     }
     if schedule["fragments"] > 1:  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
+    codec = parse_params("none" if compression_params is None else compression_params)
+    settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}
     agree_on_settings(kv, "LocalSteps", settings)

@@ -8,10 +8,10 @@ from kvstore.values.progress import LAST_ROUND
 
 def record_round(kv: KVStore, steps: int) -> None:
     """Record in the store's checkpoints that its current round began at step `steps`."""
-    kv._user_state = {**kv._user_state, LAST_ROUND: f"{kv.round} {steps}"}
+    kv.checkpoints.user_state[LAST_ROUND] = f"{kv.round} {steps}"
 
 
 def steps_after(kv: KVStore, rounds: int, sync_every: int) -> int:
     """Return the step count after `rounds` rounds. Those since the last recorded one count `sync_every` steps each."""
-    recorded, steps = map(int, str(kv._user_state.get(LAST_ROUND, "0 0")).split())
+    recorded, steps = map(int, str(kv.checkpoints.user_state.get(LAST_ROUND, "0 0")).split())
     return steps if rounds == recorded else (steps // sync_every + rounds - recorded) * sync_every

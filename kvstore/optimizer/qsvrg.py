@@ -33,6 +33,7 @@ from numpy.typing import NDArray
 from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import parse_params
+from kvstore.optimizer.agreement import agree_on_settings
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 
@@ -104,6 +105,7 @@ class QSVRG:
 
         Raises:
             ParameterError: a setting is invalid, or the store has an optimizer.
+            MismatchError: the workers' settings differ.
         """
         self.snapshot: str = convert_value(snapshot, Literal["exact", "diff", "paper"], "snapshot", "QSVRG")
         self.sampling: str = convert_value(sampling, Literal["local", "global"], "sampling", "QSVRG")
@@ -114,6 +116,9 @@ class QSVRG:
         if self.snapshot == "paper":
             text = "snapshot='paper' does not converge to the optimum: its noise plateaus; use 'diff' or 'exact'"
             warnings.warn(text, UserWarning, stacklevel=2)
+        shared = {"lr": lr, "epoch_len": epoch_len, "snapshot": snapshot, "sampling": sampling, "average": average}
+        shared |= {"levels": str(levels), "seed": str(seed), "has objective": objective is not None}
+        agree_on_settings(kv, "QSVRG", shared)
         self.kv, self.lr, self.epoch_len = kv, lr, epoch_len
         self._full_grad, self._sample_grad, self._objective = full_grad, sample_grad, objective
         self._names = list(keys)

@@ -59,8 +59,6 @@ def test_a_resumed_run_ends_with_the_weights_of_the_uninterrupted_run(version, c
     package = PACKAGES.get(case.binding.partition("_")[0], "torch")
     if find_spec(package) is None:
         pytest.skip(f"{package} is not installed")
-    if case.binding in ("distributed_optimizer", "trainer") and case[1:] == ("resume", "auto"):  # TEMPORARY
-        request.applymarker(pytest.mark.xfail(reason="the servers' round offset is lost", strict=False))
     folder = root / version / str(case)
     if needs_process_group(case):
         if failure := run_process_group(case.binding, root, tuple(request.getfixturevalue("preloaded"))):

@@ -9,7 +9,10 @@ import pytest
 
 import kvstore
 from kvstore import QSVRG
-from kvstore.errors import ParameterError
+from kvstore.errors import MismatchError, ParameterError
+from tests.kvstore.conftest import make_job
+
+__all__ = ["make_job"]
 
 
 def test_the_snapshot_of_the_paper_warns() -> None:
@@ -59,3 +62,9 @@ def test_a_store_with_an_optimizer_is_refused() -> None:
         kv.set_optimizer("sgd", learning_rate=0.5)
         with pytest.raises(ParameterError, match="has no optimizer"):
             single(kv)
+
+
+def test_workers_with_different_settings_are_refused(make_job):
+    for error in make_job(2).errors(lambda kv: single(kv, lr=0.25 * (1 + kv.rank))):
+        assert isinstance(error, MismatchError)
+        assert str(error).endswith("rank 0: lr=0.25\n  rank 1: lr=0.5")

@@ -1,0 +1,69 @@
+"""Workers whose settings differ are refused before training starts."""
+
+import re
+
+import numpy as np
+import pytest
+
+import kvstore
+from kvstore.errors import MismatchError
+from tests.kvstore.conftest import make_job
+
+__all__ = ["make_job"]
+
+DEFAULTS = {"sync_every": 6, "outer_lr": 1.0, "outer_momentum": 0.0}
+
+
+def arrays(rank, names="ab"):
+    return {name: np.full(4, rank, np.float32) for name in names}
+
+
+def values_by_rank(error):
+    assert isinstance(error, MismatchError)
+    return re.findall(r"^  (ranks? [^:]+): (.*)$", str(error), re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "usual", "odd"),
+    [
+        ("sync_every", 12, "sync_every=6", "sync_every=12"),
+        ("delay", 2, "delay=0", "delay=2"),
+        ("fragments", 2, "fragments=1", "fragments=2"),
+        ("balance", True, "balance=false", "balance=true"),
+        ("outer_lr", 0.5, "outer_lr=1.0", "outer_lr=0.5"),
+        ("outer_momentum", 0.5, "outer_momentum=0.0", "outer_momentum=0.5"),
+        ("outer_merge", "spectral", "outer_merge=mean", "outer_merge=spectral"),
+        ("compression_params", None, "compression_params.type=auto", "compression_params.type=none"),
+    ],
+)
+def test_a_different_setting_is_named_on_all_ranks_and_changes_nothing(make_job, name, value, usual, odd):
+    job, weights = make_job(3), [arrays(rank) for rank in range(3)]
+    errors = job.errors(
+        lambda kv: kvstore.LocalSteps(kv, weights[kv.rank], **DEFAULTS | ({name: value} if kv.rank == 2 else {}))
+    )
+    for error in errors:
+        (ranks, first), (rank, second) = values_by_rank(error)
+        assert (ranks, rank) == ("ranks 0, 1", "rank 2")
+        assert usual in first.split(", ") and odd in second.split(", ")
+    assert [each["a"][0] for each in weights] == [0, 1, 2]
+
+    # The stores are still usable, and have no optimizer, so they sum.
+    job.parallel(lambda kv: kv.init("sum", np.zeros(1)))
+    assert job.parallel(lambda kv: kv.pushpull("sum", np.ones(1), out=np.zeros(1))[0]) == [3, 3, 3]
+
+
+def test_the_order_of_the_arrays_matters_only_to_fragments(make_job):
+    def create(kv, fragments):
+        kvstore.LocalSteps(kv, arrays(kv.rank, "ba" if kv.rank else "ab"), 6, fragments=fragments)
+
+    job = make_job(2)
+    for error in job.errors(lambda kv: create(kv, 2)):
+        assert [text.partition("=")[0] for _, text in values_by_rank(error)] == [
+            "checksum of the arrays' names and order"
+        ] * 2
+    assert job.errors(lambda kv: create(kv, 1)) == [None, None]
+
+
+def test_aliases_and_explicit_defaults_are_no_difference(make_job):
+    settings = [{"outer_momentum": 0.9}, {"every": 100, "momentum": 0.9, "outer_lr": 0.7, "compression_params": "auto"}]
+    assert make_job(2).errors(lambda kv: kvstore.LocalSteps(kv, arrays(0), **settings[kv.rank])) == [None, None]
