@@ -163,7 +163,8 @@ class Fragment:
         """Return the sent weights and the external updates as `wait` will leave them."""
         round, updates = self.pending, self.external_updates
         if round is not None and aborted:
-            round, updates = round.fallback, round.external_updates | updates
+            updates = round.external_updates | updates
+            round = round.fallback
         return {} if round is None else round.sent, updates
 
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:

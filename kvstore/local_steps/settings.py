@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from kvstore.compression.policy import RAW
 from kvstore.compression.registry import params_to_strings, parse_params, type_name
 from kvstore.optimizer.agreement import agree_on_settings
 from kvstore.optimizer.spec import OptimizerSpec
@@ -49,6 +50,6 @@ def check_equal_on_all_ranks(
     }
     if schedule["fragments"] > 1:  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
-    codec = parse_params("none" if compression_params is None else compression_params)
+    codec = RAW if compression_params is None else parse_params(compression_params)
     settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}
     agree_on_settings(kv, "LocalSteps", settings)
