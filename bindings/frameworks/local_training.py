@@ -36,7 +36,9 @@ class LocalTraining(LifeCycle):
             listed = ", ".join(nearest_first(name, known))
             text = f"LocalSteps has no setting {name!r}; available, closest first: {listed}"
             raise ParameterError(text, parameter=name)
-        self._settings = {name: dict(one) if isinstance(one, Mapping) else one for name, one in settings.items()}
+        self._settings: dict[str, Any] = {
+            name: dict(one) if isinstance(one, Mapping) else one for name, one in settings.items()
+        }
         self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
         self._settings["sync_every"] = self.sync_every
         self.unfinished = False
@@ -56,7 +58,7 @@ class LocalTraining(LifeCycle):
             self._open = _using_job
         while self._open:
             self._open.pop().close()
-        kind = LocalSteps
+        kind: Any = LocalSteps
         if hasattr(LocalSteps, "_share_frozen") and not defaults.pop("sync_frozen", True):  # TEMPORARY
             kind = type("TrainedOnly", (LocalSteps,), {"_share_frozen": lambda *_: None})
         self.local = kind(unwrapped(training.model), **defaults | self._settings)
