@@ -18,8 +18,8 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.config import read_config
+from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import Rendezvous
-from kvstore.launchers.startup import start_timeout
 
 log = logging.getLogger("kvstore")
 
@@ -67,12 +67,13 @@ class Extension:
     def _check_all_ranks_save(self, directory: Path) -> None:
         """Many scripts call `save_state` in the main process only, which loses the state of the others."""
         ranks, cycles = range(self._accelerator.num_processes), self.cycles.values()
+        config, main = read_config(os.environ, ()), self._accelerator.is_main_process
+        timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # rank 0 may be evaluating
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
-            Rendezvous("accelerator.save_state", None).values(ranks, start_timeout(read_config(os.environ, ())))
+            Rendezvous("accelerator.save_state", None, timeout).values(ranks, timeout)
         elif compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]:
-            rendezvous = Rendezvous(f"accelerator.save_state to {directory.name}", None)
-            waits = self._accelerator.is_main_process and not self._warned
-            if waits and any(compressor.has_error_feedback() for compressor in compressors):
+            rendezvous = Rendezvous(f"accelerator.save_state to {directory.name}", None, timeout)
+            if main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
                 self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))
                 if self._warned:
                     log.warning(

@@ -16,7 +16,7 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import unwrapped
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.errors import ParameterError, nearest_first
-from kvstore.local_steps.outer import sync_interval
+from kvstore.local_steps.settings import sync_interval
 
 log = logging.getLogger("kvstore")
 

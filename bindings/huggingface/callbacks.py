@@ -34,7 +34,7 @@ try:
     from transformers import TrainerCallback
 except ImportError as error:
     raise ImportError(
-        f"kvstore.bindings.huggingface needs transformers ({error}): pip install '.[huggingface]' in a clone",
+        f"kvstore.bindings.huggingface needs transformers ({error}): pip install transformers accelerate",
         name="transformers",
     ) from error
 

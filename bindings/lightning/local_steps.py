@@ -17,7 +17,7 @@ from kvstore.bindings.torch.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
-from kvstore.optimizer.rules import Merge
+from kvstore.local_steps.outer import Merge
 
 log = logging.getLogger("kvstore")
 

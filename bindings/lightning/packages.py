@@ -15,9 +15,7 @@ def _callback_classes() -> tuple[type, ...]:
     names = [name for name in _PACKAGES if name in sys.modules]
     names = names or [name for name in _PACKAGES if find_spec(name.partition(".")[0])]
     if not names:
-        raise ImportError(
-            "kvstore.bindings.lightning needs Lightning: pip install '.[lightning]' in a clone", name="lightning"
-        )
+        raise ImportError("kvstore.bindings.lightning needs Lightning: pip install lightning", name="lightning")
     return tuple(import_module(name).Callback for name in names)
 
 
