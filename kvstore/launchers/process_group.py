@@ -84,8 +84,9 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
     from torch.distributed import distributed_c10d, group, new_subgroups_by_enumeration
 
     groups, world = distributed_c10d._world.pg_map, group.WORLD
-    before = groups[world]
-    groups[world] = before[0], Rendezvous("new_subgroups", None).store
+    before, config = groups[world], read_config(os.environ, ())
+    seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # rank 0 may be busy, as before any collective
+    groups[world] = before[0], Rendezvous("new_subgroups", None, seconds).store
     try:
         return new_subgroups_by_enumeration([list(members) for members in ranks], timeout, backend)[0]
     finally:
