@@ -26,7 +26,7 @@ from kvstore.network.messages.broadcast import Compared, ComparedEntry
 from kvstore.server.scheduler.differences import differences
 from kvstore.server.scheduler.holders import compare
 from kvstore.server.scheduler.process import listed
-from kvstore.terms import Failure
+from kvstore.terms import SETTINGS_TOPIC, Failure
 
 Answer: TypeAlias = tuple[int, Ack | Compared | Failed]
 """A worker's rank and what to tell it."""
@@ -68,6 +68,8 @@ class Collective:
         self._answered: dict[int, int] = {}
         """The sequence number of each worker's last settled call. A call with a lower one is only a late repeat."""
         self._next_barrier = 1
+        self._settings: dict[str, list[str]] = {}
+        """The values that workers have agreed on, for each topic that begins with `SETTINGS_TOPIC`."""
 
     @property
     def waits(self) -> bool:
@@ -98,6 +100,17 @@ class Collective:
         if gathering.settled:
             return [gathering.answer(request.rank)]
         return (self._settle_if_decided(gathering) or self._settle_crossed()) if new else []
+
+    def check_replacement(self, request: Barrier | Agree) -> Ack | Failed:
+        """Answer a replacement worker at once. Its settings must be ones that the other workers have agreed on."""
+        if isinstance(request, Agree) and request.value not in self._settings.get(request.topic, [request.value]):
+            own, agreed = differences([request.value, self._settings[request.topic][-1]])
+            text = (
+                f"rank {request.rank} is a replacement worker, and {request.topic} differ from the job's: it has "
+                f"{own}, but the job has {agreed}. Start it with the job's values"
+            )
+            return Failed(sequence=request.sequence, failure=Failure.of(MismatchError(text, rank=request.rank)))
+        return Ack(sequences=[request.sequence])
 
     def depart(self, gone: Gone) -> list[Answer]:
         """Note that a worker is out that the job cannot do without. Whoever waits for it, now or later, is told."""
@@ -173,6 +186,9 @@ class Collective:
             gathering.compared = compare(
                 {rank: call for rank, call in gathering.calls.items() if isinstance(call, Agree)}
             )
+            first = next(iter(gathering.calls.values()))
+            if isinstance(first, Agree) and first.topic.startswith(SETTINGS_TOPIC):
+                self._settings.setdefault(first.topic, []).append(first.value)
         for rank, call in gathering.calls.items():
             self._answered[rank] = max(self._answered.get(rank, -1), call.sequence)
         return [gathering.answer(rank) for rank in sorted(gathering.calls)]

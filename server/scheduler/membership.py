@@ -465,7 +465,7 @@ class Membership:
         """Take a worker's part in a call that all workers make. One that took the place of a lost worker is at another
         place of its program than the others: it does not wait for them, nor they for it."""
         if process.life:
-            return [Send(process.node, messages.Ack(sequences=[message.sequence]))]
+            return [Send(process.node, self._collective.check_replacement(message))]
         if process.turns is None:  # it joined late, so align its count of barriers with the job's
             process.turns = self._collective.turn - message.turn
         turn = message.turn + process.turns
