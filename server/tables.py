@@ -22,8 +22,8 @@ _UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 
 
 def command_name() -> str:
-    """Return the name by which the command was started."""
-    return "gradkv" if Path(sys.argv[0]).name == "gradkv" else "kvstore-server"
+    """Return the name of the command: the older one only if the user typed it."""
+    return "kvstore-server" if Path(sys.argv[0]).name == "kvstore-server" else "gradkv"
 
 
 def remark(text: str) -> str:

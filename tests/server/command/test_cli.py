@@ -89,14 +89,12 @@ def test_without_command_the_role_is_read_from_the_environment(ran: list[Any]) -
 def test_without_command_and_role_there_is_help(role: str, ran: list[Any]) -> None:
     result = run(DMLC_ROLE=role)
     assert result.exit_code == 2
-    assert "Usage: kvstore-server" in result.stderr or "Usage: cli" in result.stderr
+    assert "Usage: gradkv" in result.stderr or "Usage: cli" in result.stderr
     assert ran == []
 
 
 def test_unknown_role() -> None:
-    assert clean(run(DMLC_ROLE="wroker"), 2) == (
-        "kvstore-server: DMLC_ROLE is 'wroker'; allowed: scheduler, server, worker\n"
-    )
+    assert clean(run(DMLC_ROLE="wroker"), 2) == ("gradkv: DMLC_ROLE is 'wroker'; allowed: scheduler, server, worker\n")
 
 
 def test_options_of_a_server(ran: list[Any]) -> None:
@@ -154,9 +152,9 @@ def test_wrong_settings(arguments: tuple[str, ...], text: str) -> None:
 @pytest.mark.parametrize(
     ("error", "code", "text"),
     [
-        (KVStoreError("it broke"), 1, "kvstore-server: it broke\n"),
-        (ZeroDivisionError("no"), 1, "kvstore-server: ZeroDivisionError: no (set KVSTORE_LOG=debug for a traceback)\n"),
-        (KeyboardInterrupt(), 130, "kvstore-server: interrupted\n"),
+        (KVStoreError("it broke"), 1, "gradkv: it broke\n"),
+        (ZeroDivisionError("no"), 1, "gradkv: ZeroDivisionError: no (set KVSTORE_LOG=debug for a traceback)\n"),
+        (KeyboardInterrupt(), 130, "gradkv: interrupted\n"),
     ],
 )
 def test_errors_are_one_line(monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, text: str) -> None:
@@ -302,7 +300,7 @@ def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_pat
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("kvstore.server.launch.supervisor.supervise", job)
     result = run("launch", "-n", "1", "--max-restarts", "1", "true")
-    hints = [f"kvstore-server: --resume {path} resumes from round 100\n" for path in tmp_path.iterdir()]
+    hints = [f"gradkv: --resume {path} resumes from round 100\n" for path in tmp_path.iterdir()]
     assert (result.exit_code, len(hints), result.stderr) == (code, kept, "".join(hints))
 
 
@@ -349,7 +347,7 @@ def test_codecs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_version_is_told() -> None:
-    assert run("--version").output == f"kvstore-server, version {__version__}\n"
+    assert run("--version").output == f"gradkv, version {__version__}\n"
 
 
 def test_every_command_has_help() -> None:
@@ -419,4 +417,4 @@ def test_occupied_port_is_named(scheduler: tuple[str, str]) -> None:
     assert told.returncode == 2
     assert scheduler[1] in told.stderr and "Traceback" not in told.stderr
     last = told.stderr.splitlines()[-1]
-    assert last == "kvstore-server: scheduler exited with code 2 before the job had started"
+    assert last == "gradkv: scheduler exited with code 2 before the job had started"

@@ -195,8 +195,8 @@ raise SystemExit(7)
 def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str) -> None:
     with job(OUTLIVES_THE_SCHEDULER, "-n", workers) as (launcher, joined):
         here, _ = (process.communicate(timeout=30)[0] for process in (launcher, joined))
-    assert here.splitlines()[-2] == f"kvstore-server: {verdict}"
-    assert re.match(f"kvstore-server: the job lost .*worker {int(workers) - 1} on ", here.splitlines()[-1])
+    assert here.splitlines()[-2] == f"gradkv: {verdict}"
+    assert re.match(f"gradkv: the job lost .*worker {int(workers) - 1} on ", here.splitlines()[-1])
     assert (launcher.returncode, joined.returncode) == (code, 7)
 
 

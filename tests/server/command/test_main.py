@@ -10,7 +10,7 @@ def test_module_runs_as_the_command() -> None:
     told = subprocess.run(
         [sys.executable, "-m", "kvstore.server", "--help"], capture_output=True, text=True, timeout=60, check=True
     )
-    assert told.stdout.startswith("Usage: kvstore-server ")
+    assert told.stdout.startswith("Usage: gradkv ")
 
 
 def test_launch_runs_with_closed_standard_streams() -> None:

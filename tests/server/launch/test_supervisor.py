@@ -94,7 +94,7 @@ print("to stderr", file=sys.stderr)
         "worker 1 | no newline",
     ]
     first, *others = result.err.splitlines()
-    start = "kvstore-server: starting 2 workers and 2 servers; scheduler at 127.0.0.1:"
+    start = "gradkv: starting 2 workers and 2 servers; scheduler at 127.0.0.1:"
     assert first.startswith(start) and first.removeprefix(start).isdigit()
     assert sorted(others) == ["worker 0 | to stderr", "worker 1 | to stderr"]
     assert living(made.job) == []
@@ -108,7 +108,7 @@ def test_failing_worker(tmp_path: Path, make_plan: Planner, living: Living) -> N
     made = make_plan(program)
     result = Result(made, tmp_path)
     assert result.code == 3
-    assert result.last == "kvstore-server: worker 1 exited with code 3"
+    assert result.last == "gradkv: worker 1 exited with code 3"
     assert result.links[0].told[0] == Exited(role=Role.WORKER, rank=1, code=3)
     assert living(made.job) == []
 
@@ -128,8 +128,8 @@ sys.exit(7)
 """
     result = Result(make_plan(program, grace=10.0), tmp_path)
     assert (result.code, result.last) in (
-        (137, "kvstore-server: worker 0 was killed by SIGKILL"),
-        (7, "kvstore-server: worker 1 exited with code 7"),  # the launcher may see this one first
+        (137, "gradkv: worker 0 was killed by SIGKILL"),
+        (7, "gradkv: worker 1 exited with code 7"),  # the launcher may see this one first
     )
     assert saved.exists()
 
@@ -141,7 +141,7 @@ def test_killed_server(tmp_path: Path, make_plan: Planner, living: Living) -> No
     result = Result(made, tmp_path)
     assert result.code == 137
     assert result.last.startswith(
-        "kvstore-server: server 0 was killed by SIGKILL. With --checkpoint-dir DIR and --max-restarts"
+        "gradkv: server 0 was killed by SIGKILL. With --checkpoint-dir DIR and --max-restarts"
     )
     assert living(made.job) == []
 
@@ -152,21 +152,21 @@ def test_scheduler_that_cannot_start(tmp_path: Path, make_plan: Planner) -> None
     result = Result(made, tmp_path)
     assert result.code == 2
     assert "scheduler | port 4711 is in use" in result.err
-    assert result.last == "kvstore-server: scheduler exited with code 2 before the job had started"
+    assert result.last == "gradkv: scheduler exited with code 2 before the job had started"
     assert result.out == b""
 
 
 def test_scheduler_that_talks_nonsense(tmp_path: Path, make_plan: Planner) -> None:
     program = "import os, signal, sys; os.write(int(sys.argv[-1]), b'hello\\n'); signal.pause()"
     result = Result(make_plan("print('never')", scheduler=(sys.executable, "-c", program)), tmp_path)
-    assert (result.code, result.last) == (1, "kvstore-server: expected a port from the scheduler, got 'hello'")
+    assert (result.code, result.last) == (1, "gradkv: expected a port from the scheduler, got 'hello'")
 
 
 def test_server_program_that_cannot_be_started(tmp_path: Path, make_plan: Planner, living: Living) -> None:
     made = make_plan("print('never')", server=("/no/such/program",))
     result = Result(made, tmp_path)
     assert result.code == 1
-    assert result.last.startswith("kvstore-server: cannot start server 0: ")
+    assert result.last.startswith("gradkv: cannot start server 0: ")
     assert result.out == b"" and living(made.job) == []
 
 

@@ -77,7 +77,7 @@ def test_stopped_by_signal(
     launcher = start(make_plan(program))
     launcher.wait_ready()
     launcher.process.send_signal(number)
-    assert launcher.finish() == (code, f"kvstore-server: stopped by {signal.Signals(number).name}")
+    assert launcher.finish() == (code, f"gradkv: stopped by {signal.Signals(number).name}")
     assert living(launcher.job) == []
 
 
