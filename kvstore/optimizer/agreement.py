@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
+from kvstore.errors import MismatchError
 from kvstore.store import KVStore
 from kvstore.terms import SETTINGS_TOPIC
 
@@ -17,5 +18,8 @@ def agree_on_settings(kv: KVStore, algorithm: str, settings: Mapping[str, object
     Raises:
         MismatchError: names the settings that differ, and each rank's values.
     """
-    if agree := getattr(kv, "agree", None):  # only a store with servers has other workers to wait for
-        agree(SETTINGS_TOPIC + algorithm, json.dumps(settings))
+    try:
+        if agree := getattr(kv, "agree", None):  # only a store with servers has other workers to wait for
+            agree(SETTINGS_TOPIC + algorithm, json.dumps(settings))
+    except MismatchError as error:  # on one line, since the ranks' tracebacks interleave in a launcher's output
+        raise MismatchError(str(error).replace("\n  ", "; "), **error.facts) from None

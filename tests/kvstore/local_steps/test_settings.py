@@ -20,7 +20,7 @@ def arrays(rank, names="ab"):
 
 def values_by_rank(error):
     assert isinstance(error, MismatchError)
-    return re.findall(r"^  (ranks? [^:]+): (.*)$", str(error), re.MULTILINE)
+    return re.findall(r"; (ranks? [^:]+): ([^;]*)", str(error))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,9 @@ def test_a_different_setting_is_named_on_all_ranks_and_changes_nothing(make_job,
 
 def test_the_order_of_the_arrays_matters_only_to_fragments(make_job):
     def create(kv, fragments):
-        kvstore.LocalSteps(kv, arrays(kv.rank, "ba" if kv.rank else "ab"), 6, fragments=fragments)
+        kvstore.LocalSteps(
+            kv, arrays(kv.rank, "ba" if kv.rank else "ab"), 6, compression_params=None, fragments=fragments
+        )
 
     job = make_job(2)
     for error in job.errors(lambda kv: create(kv, 2)):
