@@ -19,18 +19,19 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
-from kvstore.bindings.torch.checkpoint.serialize import StateDictWrapper, deserialize, serialize
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish, sending_device, timeout_of
 from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.parameters import as_stored
 from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.launchers.process_group import new_subgroups
 from kvstore.store import KVStore
 from kvstore.terms import BROADCAST
 from kvstore.values.dtypes import NDArray
 
 PIECE_BYTES = 2**24
 _GLOO_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
-"""The group for these transfers, by default process group."""
+"""The group for these transfers, by default process group. None: the pieces are sent over the default group."""
 
 
 def gather_states(state: Any, device: torch.device) -> list[Any]:
@@ -89,7 +90,7 @@ def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[tor
 
 
 def _serialized(state: Any, rank: int) -> NDArray:
-    return serialize(StateDictWrapper(lambda: state)) if rank else np.empty(0, np.uint8)
+    return serialize(state) if rank else np.empty(0, np.uint8)
 
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -115,10 +116,11 @@ def _connected(purpose: str, device: torch.device) -> Iterator[Channel]:
     """Yield a channel among all ranks, and name the purpose in its errors."""
     world = dist.group.WORLD
     device = sending_device(world, device)
-    if world not in _GLOO_GROUPS and _gloo_can_connect(device):
-        _GLOO_GROUPS[world] = dist.new_group(backend="gloo", timeout=_piece_timeout(device))
+    if world not in _GLOO_GROUPS:
+        ranks, can_connect = range(dist.get_world_size()), _gloo_can_connect(device)
+        _GLOO_GROUPS[world] = new_subgroups([ranks], _piece_timeout(device), "gloo") if can_connect else None
     try:
-        yield Channel(_GLOO_GROUPS[world]) if world in _GLOO_GROUPS else Channel(world, device)
+        yield Channel(world, device) if _GLOO_GROUPS[world] is None else Channel(_GLOO_GROUPS[world])
     except (OperationTimeoutError, PeerLostError) as error:
         raise type(error)(
             f"rank {dist.get_rank()} failed while {purpose}: another rank has ended, hangs, or does not take part. "
@@ -128,9 +130,9 @@ def _connected(purpose: str, device: torch.device) -> Iterator[Channel]:
 
 def _gloo_can_connect(device: torch.device) -> bool:
     """Without GLOO_SOCKET_IFNAME gloo may choose an address that other machines cannot reach, although NCCL works."""
-    if "gloo" in dist.get_backend_config():
-        return True
-    configured = torch.tensor([int("GLOO_SOCKET_IFNAME" in os.environ)], device=device)
+    configured = torch.tensor(
+        [int("gloo" in dist.get_backend_config() or "GLOO_SOCKET_IFNAME" in os.environ)], device=device
+    )
     dist.all_reduce(configured, dist.ReduceOp.MIN)
     return bool(configured)
 

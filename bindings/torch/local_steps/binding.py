@@ -3,34 +3,38 @@
 from __future__ import annotations
 
 import logging
+import tempfile
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, TypeVar, cast
 
+import msgspec
 from msgspec import Meta
 
-from kvstore.bindings.torch.checkpoint.registered import NamedTensors, persistent_buffers
-from kvstore.bindings.torch.edits import fingerprint
-from kvstore.bindings.torch.local_steps import holders as replica_holders
-from kvstore.bindings.torch.local_steps.checkpoints import PATTERN, Checkpoints, named_holders
+from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
+from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, CheckpointReader, CheckpointWriter
+from kvstore.bindings.torch.edits import check_switch, fingerprint
+from kvstore.bindings.torch.local_steps.exclusion import parameters_of, warn_of_late_wrapper
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.worker import Worker
+from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.local_steps.wrappers import reshard
-from kvstore.bindings.torch.parameters import Parameters, Source, refused
+from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ClosedError, ConfigError
-from kvstore.optimizer.rules import Merge
+from kvstore.local_steps.outer import Merge
 from kvstore.parameters import convert_value
 from kvstore.store import KVStore
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
+C = TypeVar("C", CheckpointReader, CheckpointWriter)
 
 
 class LocalSteps:
@@ -75,6 +79,9 @@ class LocalSteps:
         outer_merge: Merge | None = None,
         replica_size: int | None = None,
         auto_resume: bool = True,
+        exclude: Exclude = None,
+        sync_frozen: bool = True,
+        detect_edits: bool = True,
     ) -> None:
         """Args:
             model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
@@ -83,6 +90,12 @@ class LocalSteps:
                 machine is a replica, or each process if there is only one machine.
             auto_resume: False is for a framework that resumes from its own checkpoints. If the job has resumed from a
                 periodic checkpoint, the first `step` then raises ConfigError, unless another checkpoint was loaded.
+            exclude: parameters and buffers that belong to one rank: names, shell patterns, modules or tensors. They are
+                never averaged or broadcast, and are saved in that rank's checkpoint. Those that DDP ignores are
+                excluded too. So are those outside of a DDP that wraps a part of the model, unless `exclude=()`.
+            sync_frozen: False skips the initial broadcast of frozen parameters and buffers, and leaves the buffers out
+                of periodic checkpoints. It is for a base model that every rank has loaded.
+            detect_edits: False saves two reads of the weights in each step. Then call `set_weights` after loading.
 
         Raises:
             ConfigError: the model would still communicate between replicas in every step.
@@ -96,26 +109,33 @@ class LocalSteps:
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
             "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
         }  # fmt: skip
+        check_switch(detect_edits)
         reshard(model)
-        self._parameters = Parameters(model)
-        self._layout = layout = Layout(self._parameters, kvstore, replica_size)
+        self._parameters, ddps = parameters_of(model, exclude)
+        self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         if balance and layout.sharded:
             raise refused("balance", balance, "False for a sharded model, whose shards must take the same steps")
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         self._worker: Worker | None = None
-        self._holders: list[Any] = []
-        self._leader_holders: list[Any] = []
-        """What stands for `_holders` in the leader's checkpoints, if the replica has followers."""
-        self._status: dict[str, Any] = {}
+        self._status = WorkerStatus()
+        """That of this process's worker, or of its leader."""
+        self._registered: list[Any] = []
+        """The arguments of `register_state`."""
+        self._leader_registered: list[Any] = []
+        """The objects that the leader has registered for the whole replica, if that has followers."""
         self._view: StoreView | None = None
-        self._seconds, self._warned, self._closed = 0.0, False, False
-        layout.replica.together(lambda: self._join(settings))
-        self._share_frozen(model)
-        self._run(Worker.start)
-        self._share([*self._parameters.tensors.values(), *self._parameters.frozen.values()])
+        self._wait_seconds = 0.0
+        self._warned_of_averaging = self._closed = False
+
+        layout.replica.run_on_all_ranks(partial(self._start_worker, settings, sync_frozen, detect_edits))
+        self._run_and_broadcast(lambda worker: [*self._parameters.tensors, *self._parameters.frozen])
+        self._has_periodic_checkpoints = self._run_on_worker(lambda worker: worker.kvstore.checkpoints.periodic)
+        if self._parameters.excluded:
+            self._register([per_process.ExcludedState(self._parameters)], is_excluded_state=True)
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
-            self._view = StoreView(layout, name, self._collect_holders, self._store_loaded)
+            collect = partial(per_process.collect, self._leader_registered)
+            self._view = StoreView(layout, name, before_save=collect, after_load=self._after_store_load)
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
         self._catch_up = ScheduleCatchUp(self.kvstore.rank) if self.kvstore.replaces else None
 
@@ -137,7 +157,12 @@ class LocalSteps:
     @property
     def steps(self) -> int:
         """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
-        return int(self._status["steps"]) if self._worker is None else self._worker.steps
+        return self._status.steps if self._worker is None else self._worker.steps
+
+    @property
+    def excluded(self) -> dict[str, Tensor]:
+        """The parameters and buffers that stay on this rank, by name."""
+        return dict(self._parameters.excluded)
 
     def stats(self) -> dict[str, Any]:
         """Return cumulative counters of this replica, or of this shard of a sharded model. Not a collective.
@@ -147,25 +172,21 @@ class LocalSteps:
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
             training, including compression and stragglers.
         """
-        return {"rounds": self._status["rounds"], "total": {**self._status["total"], "wait_seconds": self._seconds}}
+        return {
+            "rounds": self._status.rounds,
+            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds},
+        }
 
-    def register_state(self, *holders: Any) -> None:
+    def register_state(self, *stateful_objects: Any) -> None:
         """Include more of this process's state in checkpoints than the model: `local.register_state(inner, scheduler)`.
 
         It takes any object with `state_dict` and `load_state_dict`, and loads its state in a resumed job and on a
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
-        replica, kept = self._layout.replica, list(holders)
-        if self._layout.has_followers:
-            kept = [replica_holders.for_leader(holder, replica) for holder in holders]
-        loaded = self._run(lambda worker: worker.register_state(*kept))
-        self._holders += holders
-        if self._layout.has_followers:
-            self._leader_holders += kept
-            for holder in kept if loaded else ():
-                replica_holders.distribute(holder, replica)
+        self._register(stateful_objects)
+        self._registered += stateful_objects
         if self._catch_up is not None:
-            self._catch_up.add(holders)
+            self._catch_up.add(stateful_objects)
 
     keep = register_state
 
@@ -181,29 +202,32 @@ class LocalSteps:
                 f"this job resumed from a periodic checkpoint at step {self.steps}, but the framework did not resume: "
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
-        self._follow(None)
-        if synchronized := self._status["syncs_next"]:
-            self._round(Worker.step)
+        self._refresh()
+        has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._registered)
+        step, synchronizes = partial(Worker.step, has_registered_optimizer=has_optimizer), self._status.syncs_next
+        if synchronizes:
+            self._run_round(step)
         else:
-            self._exchange(Worker.step)
-        if self._catch_up is not None:  # a replacement's step count jumps when it starts, and again in its first round
+            self._run_and_broadcast(step)
+        if self._catch_up is not None:  # a replacement's step count advances at its start, and again in its first round
             self._catch_up.advance_to(self.steps)
-            self._catch_up = None if synchronized else self._catch_up
+            if synchronizes:
+                self._catch_up = None
 
     def finish(self) -> None:
-        """Give all processes one model: the weights by a last, shorter round, and the buffers from rank 0.
+        """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
 
         Call it before the final evaluation or save. A second call changes nothing, and training may continue. See
         `kvstore.LocalSteps.finish`. Raises as `step`.
         """
-        self._follow(None)
-        self._round(Worker.finish)
+        self._refresh()
+        self._run_round(Worker.finish)
 
     def restart(self, steps: int = 0) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer."""
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
-        self._follow(None)
-        self._exchange(lambda worker: worker.restart(steps))
+        self._refresh()
+        self._run_and_broadcast(lambda worker: worker.restart(steps))
         self._unwanted_resume = False
 
     def close(self) -> None:
@@ -212,7 +236,7 @@ class LocalSteps:
         It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
         """
         if not self._closed:
-            self._run(Worker.close)
+            self._run_on_worker(Worker.close)
             self._closed, self._worker = True, None
             self._layout.close()
 
@@ -221,30 +245,31 @@ class LocalSteps:
 
         Only a loop that updates weights without a `torch.optim.Optimizer` has to call it after loading.
         """
-        self._follow(None)
-        self._exchange(Worker.set_weights)
+        self._refresh()
+        self._run_and_broadcast(Worker.set_weights)
 
     def rebind(self, model: Source) -> None:
         """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
-        self._follow(model)
+        self._refresh(model)
 
-    def save_checkpoint(self, directory: str | PathLike[str], *holders: Any) -> None:
+    def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any) -> None:
         """Save all that a new job needs to continue bit for bit, at any step. Frozen parameters are not included.
 
         Each process writes only files of its own, so machines need not share the directory. It may hold other files.
-        All processes of a replica call it together, but no replica waits for another.
+        Every process calls it at the same step, but no replica waits for another. If one leaves it out, the others
+        log a warning after the next round.
 
         Args:
-            holders: objects with `state_dict` whose state differs between replicas, such as the inner optimizer. The
-                default is those of `register_state`.
+            stateful_objects: objects with `state_dict` whose state differs between replicas, such as the inner
+                optimizer. The default is those of `register_state`.
 
         Raises:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
-        self._checkpoints(holders).save(Path(directory))
+        self._checkpoint(CheckpointWriter, stateful_objects).save(Path(directory))
 
-    def load_checkpoint(self, directory: str | PathLike[str], *holders: Any, strict: bool = True) -> None:
-        """Restore the weights, buffers, holders, step count, outer optimizer and codec state of `save_checkpoint`.
+    def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
+        """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
 
         Call it after a framework has restored the model and the optimizer. With another number of replicas, all
         continue from replica 0's state. With `strict=False` they also do so if another replica's file is unusable.
@@ -252,20 +277,24 @@ class LocalSteps:
         Raises:
             CheckpointError: in all processes, if a file is missing, damaged or does not fit.
         """
-        self._checkpoints(holders).load(Path(directory), strict, self._train_too)
-        self._checkpoint_loaded()
+        reader = self._checkpoint(CheckpointReader, stateful_objects)
+        self._parameters.count_as_trained(reader.read(Path(directory), strict))  # the script may have frozen some again
+        self._refresh()
+        reader.restore()
+        self._after_load()
 
-    def checkpoint_dict(self, *holders: Any) -> dict[str, Any]:
+    def checkpoint_dict(self, *stateful_objects: Any) -> dict[str, Any]:
         """Return what `save_checkpoint` writes, for a checkpoint that is one file. `weights_only` loading accepts it.
 
-        It is complete only on rank 0 of the process group, to which all processes send their state uncompressed.
+        Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
         """
-        return self._checkpoints(holders).as_dict(next(iter(self._parameters.tensors.values())).device)
+        return self._checkpoint(CheckpointWriter, stateful_objects).as_dict()
 
-    def load_checkpoint_dict(self, state: Mapping[str, Any], *holders: Any, strict: bool = True) -> None:
+    def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
         """Load a result of `checkpoint_dict`, which every process passes. See `load_checkpoint`."""
-        self._checkpoints(holders).load_dict(state, strict, self._train_too)
-        self._checkpoint_loaded()
+        with tempfile.TemporaryDirectory(prefix="checkpoint_dict.") as folder:
+            self._checkpoint(CheckpointReader, stateful_objects).unpack(state, Path(folder))
+            self.load_checkpoint(folder, *stateful_objects, strict=strict)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this process's step count and pending round; see `kvstore.LocalSteps.state_dict`."""
@@ -273,113 +302,104 @@ class LocalSteps:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
-        self._run(lambda worker: worker.load_state_dict(state))
+        self._run_on_worker(lambda worker: worker.load_state_dict(state))
         self._unwanted_resume = False
 
-    def _join(self, settings: Mapping[str, Any]) -> None:
-        if self._layout.store is not None:
-            self._worker = Worker(self._layout.store, self._parameters, settings, self._layout.sharded)
+    def _start_worker(self, settings: Mapping[str, Any], sync_frozen: bool, detect_edits: bool) -> None:
+        if (store := self._layout.store) is not None:
+            self._worker = Worker(store, self._parameters, settings, sync_frozen=sync_frozen, detect_edits=detect_edits)
 
-    def _share_frozen(self, model: Source) -> None:
-        """Give all replicas rank 0's frozen parameters and buffers, and keep the buffers in periodic checkpoints."""
-        self._run(Worker.share_frozen)
-
-    def _run(self, act: Callable[[Worker], Any]) -> Any:
-        """Let the replica's workers act, and return the result of this one or of the leader. Errors reach all."""
+    def _run_on_worker(self, action: Callable[[Worker], Any]) -> Any:
+        """Call `action` in the replica's workers, and return the result of this process's. Errors reach all."""
         self._check_open()
-        worker, replica = self._worker, self._layout.replica
+        worker, replica, position = self._worker, self._layout.replica, self._layout.worker_position
 
-        def outcome() -> Any:
-            return None if worker is None else (act(worker), worker.status())
+        def run(action: Callable[[Worker], Any]) -> Any:
+            outcomes = replica.run_on_all_ranks(lambda: None if worker is None else (action(worker), worker.status()))
+            result, status = outcomes[position]
+            self._status = msgspec.convert(status, WorkerStatus)
+            if self._view is not None:
+                self._view.round = self._status.rounds
+            return result
 
         try:
-            outcomes = replica.together(outcome)
-        except Exception:  # a failed round counts as a step too
-            statuses = replica.together(lambda: worker and worker.status())
-            self._take_status(statuses[replica.position] or statuses[0])
+            return run(action)
+        except Exception:
+            run(lambda worker: None)  # updates the status: a failed round counts as a step too
             raise
-        result, status = outcomes[replica.position] or outcomes[0]
-        self._take_status(status)
-        return result
+
+    def _run_and_broadcast(self, action: Callable[[Worker], list[str]]) -> None:
+        """`_run_on_worker` for an action that returns the names of the tensors it wrote. Followers get their values."""
+        written = self._run_on_worker(action)
+        if written and self._layout.has_followers:
+            tensors = {**self._parameters.frozen, **self._parameters.tensors}
+            self._layout.replica.broadcast(tensors[name] for name in written if name in tensors)
+
+    def _run_round(self, action: Callable[[Worker], list[str]]) -> None:
+        began = time.monotonic()
+        try:
+            if self._layout.has_followers:
+                self._average_within_replica()
+                if self._has_periodic_checkpoints:
+                    per_process.collect(self._leader_registered)
+            self._run_and_broadcast(action)
+        finally:
+            self._wait_seconds += time.monotonic() - began
+
+    def _average_within_replica(self) -> None:
+        """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
+        self._run_and_broadcast(Worker.detect_external_updates)
+        replica, tensors = self._layout.replica, self._parameters.tensors.values()
+        checksums = replica.run_on_all_ranks(lambda: [zlib.crc32(fingerprint(t).cpu().numpy().data) for t in tensors])
+        if differing := [t for t, *sums in zip(tensors, *checksums, strict=True) if len(set(sums)) > 1]:
+            replica.average(differing)
+            self._run_on_worker(Worker.accept_weights)
+            if self._layout.rank == 0 and not self._warned_of_averaging:
+                self._warned_of_averaging = True
+                log.warning("DDP did not keep the weights of a replica equal, so they are averaged before each round")
 
     def _check_open(self) -> None:
         if self._closed:
             raise ClosedError("this LocalSteps is closed: create a new one")
 
-    def _take_status(self, status: dict[str, Any]) -> None:
-        self._status = status
-        if self._view is not None:
-            self._view.round = status["rounds"]
-
-    def _exchange(self, act: Callable[[Worker], list[str]]) -> None:
-        """`_run` an action that returns the names of the tensors it wrote, and copy these within the replica."""
-        if written := self._run(act):
-            tensors = {**self._parameters.frozen, **self._parameters.tensors}
-            self._share(tensors[name] for name in written)
-
-    def _round(self, act: Callable[[Worker], list[str]]) -> None:
-        began = time.monotonic()
-        try:
-            if self._layout.has_followers:
-                self._merge_replica()
-                if self._run(Worker.takes_checkpoints):
-                    self._collect_holders()
-            self._exchange(act)
-        finally:
-            self._seconds += time.monotonic() - began
-
-    def _merge_replica(self) -> None:
-        """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
-        self._exchange(Worker.jumps)
-        replica, tensors = self._layout.replica, self._parameters.tensors.values()
-        checksums = replica.together(lambda: [zlib.crc32(fingerprint(t).cpu().numpy().data) for t in tensors])
-        if differing := [t for t, *sums in zip(tensors, *checksums, strict=True) if len(set(sums)) > 1]:
-            replica.average(differing)
-            self._run(Worker.accept)
-            if self._layout.rank == 0 and not self._warned:
-                self._warned = True
-                log.warning("DDP did not keep the weights of a replica equal, so they are averaged before each round")
-
-    def _share(self, tensors: Iterable[Tensor]) -> None:
-        if self._layout.has_followers:
-            self._layout.replica.share(tensors)
-
-    def _follow(self, model: Source | None) -> None:
-        """Follow changes of the model's structure, and of its wrappers."""
+    def _refresh(self, model: Source | None = None) -> None:
+        """Follow changes of the model's structure and of its wrappers, or switch to another `model`."""
         self._check_open()
         reshard(self._parameters.source if model is None else model)
         if change := self._parameters.refresh(model):
-            self._exchange(lambda worker: worker.rebind(change))
-        self._layout.follow(self._parameters)
+            self._run_and_broadcast(lambda worker: worker.rebind(change))
+        if self._layout.narrow_new_wrappers(self._parameters):
+            warn_of_late_wrapper(self._parameters)
 
-    def _train_too(self, names: list[str]) -> None:
-        """Exchange the parameters that a checkpoint has trained, also those that the script has frozen again."""
-        self._parameters.count_as_trained(names)
-        self._follow(None)
+    def _register(self, stateful_objects: Iterable[Any], is_excluded_state: bool = False) -> None:
+        if not self._layout.has_followers:
+            self._run_on_worker(lambda worker: worker.register_state(stateful_objects, is_excluded_state))
+            return
+        replica = self._layout.replica
+        wrapped = [per_process.wrap_for_leader(stateful, replica, self._parameters) for stateful in stateful_objects]
+        if self._run_on_worker(lambda worker: worker.register_state(wrapped, is_excluded_state)):
+            per_process.distribute(wrapped, replica, self._parameters)
+        self._leader_registered += wrapped
 
-    def _collect_holders(self) -> None:
-        for holder in self._leader_holders:
-            if isinstance(holder, replica_holders.PerProcess):
-                holder.collect()
+    def _after_store_load(self) -> None:
+        """Give the followers what `kvstore.load` has restored in their leader."""
+        if self._layout.has_followers:
+            per_process.distribute(self._leader_registered, self._layout.replica, self._parameters)
+            self._layout.replica.broadcast(per_process.shared_buffers(self._parameters).values())
+        self._after_load()
 
-    def _store_loaded(self) -> None:
-        """Pass on to the replica what `kvstore.load` has restored in its leader."""
-        for holder in self._leader_holders:
-            replica_holders.distribute(holder, self._layout.replica)
-        self._share(persistent_buffers(self._parameters.source).values())
-        self._checkpoint_loaded()
-
-    def _checkpoint_loaded(self) -> None:
-        self._exchange(lambda worker: list(self._parameters.tensors))
+    def _after_load(self) -> None:
+        self._run_and_broadcast(lambda worker: worker.trained_names)
         self._unwanted_resume = False
         if self._view is not None:
             self._view.refresh()
 
-    def _checkpoints(self, holders: Iterable[Any]) -> Checkpoints:
-        self._follow(None)
-        source = self._parameters.source
-        given = [getattr(holder, "wrapped", holder) for holder in holders or self._holders if holder is not source]
-        if wrong := [holder for holder in given if not hasattr(holder, "state_dict")]:
-            raise refused("holders", type(wrong[0]).__name__, "objects with state_dict and load_state_dict")
-        buffers = NamedTensors(lambda: persistent_buffers(source))
-        return Checkpoints(self._layout, self._worker, named_holders(buffers, given))
+    def _checkpoint(self, kind: type[C], stateful_objects: Iterable[Any]) -> C:
+        self._refresh()
+        objects = [
+            stateful for stateful in stateful_objects or self._registered if stateful is not self._parameters.source
+        ]
+        objects = [getattr(stateful, "wrapped", stateful) for stateful in objects]
+        if wrong := [stateful for stateful in objects if not hasattr(stateful, "state_dict")]:
+            raise refused("stateful_objects", type(wrong[0]).__name__, "objects with state_dict and load_state_dict")
+        return kind(self._layout, self._worker, self._parameters, objects)

@@ -16,7 +16,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -27,18 +28,20 @@ from kvstore.bindings.torch.local_steps import wrappers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.parameters import Parameters, refused
 from kvstore.bindings.torch.store import Store, open_store
+from kvstore.checkpoint.consensus import run_on_all_ranks
 from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.launchers.guard import GUEST_MARK
-from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, node_name, rank_and_size
-from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, find_adapter, separate_job, start_timeout
+from kvstore.launchers.place import start_timeout
+from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
+from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, find_adapter, separate_job
 from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")
 
-_STORES: list[KVStore] = []
+_SEPARATE_STORES: list[KVStore] = []
 """Keeps the stores of separate jobs open, so that the process stays in them."""
 
 
@@ -66,15 +69,16 @@ def saved_by_more(path: str | Path, workers: int) -> bool:
 
 
 class Layout:
-    """This process's place. Every process of the process group creates it, and calls `follow` in every step.
+    """This process's place in the job. Every process creates it, and calls `narrow_new_wrappers` in every step.
 
     store: None unless this process is a worker.
     index, count: the number of its replica, and how many there are.
     rank, processes: its number among the processes of all replicas, and how many there are.
+    nested: whether its process group is one worker of the job.
     """
 
-    def __init__(self, parameters: Parameters, kvstore: Store, replica_size: int | None) -> None:
-        """Join or start the job, and take over from a DDP that spans all processes.
+    def __init__(self, parameters: Parameters, ddps: list[Any], kvstore: Store, replica_size: int | None) -> None:
+        """Join or start the job, and narrow those of the model's `ddps` that span all processes.
 
         Raises:
             ConfigError: the model communicates between replicas in a way that cannot be narrowed.
@@ -89,21 +93,23 @@ class Layout:
         self._narrow_group: Any = None
         self._known: WeakSet[Any] = WeakSet()
         self._narrowed: WeakSet[Any] = WeakSet()
-        shards, found = wrappers.sharding_ranks(parameters.tensors.values()), wrappers.wrappers_of(parameters)
-        if not found and (replica_size or 1) not in (1, len(shards)):
+        shards = wrappers.sharding_ranks(parameters.tensors.values())
+        if not ddps and (replica_size or 1) not in (1, len(shards)):
             raise refused("replica_size", replica_size, "None, since no DDP wraps the model: wrap it first")
         self.rank, self.processes = rank_and_size() or (0, 1)
         self.index, self.count = 0, 1
         if self.processes == 1:
             self._join_as_worker(kvstore)
         elif _job_exists(kvstore, self.processes):
-            self._join_existing(kvstore, found, shards)
+            self._join_existing(kvstore, ddps, shards)
         else:
-            self._start(str(kvstore), found, shards)
-        self._take_over(found)
+            self._start(str(kvstore), ddps, shards)
+        self._narrow(ddps)
+        self.group_spans_job = bool(self._replicas)
+        """Whether all processes of the job are known to be those of the default process group."""
 
     @property
-    def follows(self) -> bool:
+    def is_follower(self) -> bool:
         """Whether this process gets its weights from the leader of its replica."""
         return self.store is None
 
@@ -115,18 +121,32 @@ class Layout:
     def shards(self) -> int:
         return self.replica.size if self.sharded else 1
 
-    def follow(self, parameters: Parameters) -> None:
-        """Take over from a DDP that has wrapped the model since the last call. Raises as the constructor."""
+    @property
+    def worker_position(self) -> int:
+        """The position in the replica of the worker that acts for this process: itself, or the leader."""
+        return 0 if self.is_follower else self.replica.position
+
+    def run_on_all_replicas(self, action: Callable[[], None], topic: str, context: str) -> None:
+        """Call `action` in every process. If it fails in one, the others raise CheckpointError, with `context`."""
+        workers = [] if self.store is None else [self.store.checkpoints.agreement(topic, context)]
+        run_on_all_ranks(action, *self.replica.exchanges, *workers, *self.replica.exchanges)
+
+    def narrow_new_wrappers(self, parameters: Parameters) -> bool:
+        """Narrow each DDP that has wrapped the model since the last call, and return whether there is one.
+
+        Raises as the constructor.
+        """
         for ddp in self._narrowed:
             wrappers.check_hooks(ddp)
-        if self._replicas:
-            self._take_over(wrappers.wrappers_of(parameters, self._known))
+        ddps = wrappers.wrappers_of(parameters, self._known) if self._replicas else []
+        self._narrow(ddps)
+        return bool(ddps)
 
     def close(self) -> None:
         """Leave a separate job, which no later binding can use."""
         BESIDE_SEPARATE_JOBS.clear()
-        if self.store in _STORES:
-            _STORES.remove(self.store)
+        if self.store in _SEPARATE_STORES:
+            _SEPARATE_STORES.remove(self.store)
             self.store.close()
 
     def _join_as_worker(self, kvstore: Store) -> None:
@@ -134,7 +154,7 @@ class Layout:
         self.rank = self.index = self.store.rank
         self.processes = self.count = self.store.num_workers
 
-    def _join_existing(self, kvstore: Store, found: list[Any], shards: list[int]) -> None:
+    def _join_existing(self, kvstore: Store, ddps: list[Any], shards: list[int]) -> None:
         rank, size = self.rank, self.processes
         if len(shards) > 1:
             raise ConfigError(
@@ -144,10 +164,10 @@ class Layout:
         rendezvous = Rendezvous("LocalSteps", [node_name(), _worker_name()])
         if rank == 0:  # it is a worker in any case, and the job should not wait for it
             self.store = open_store(kvstore)
-        spanning = [ddp for ddp in found if len(wrappers.ranks_of(ddp)) == size]
-        if spanning and not _all_came(rendezvous, size):
+        spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
+        if spanning and not _all_arrived(rendezvous, size):
             log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
-            self._known.update(found)
+            self._known.update(ddps)
             self._join_as_worker(kvstore)
             return
         names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
@@ -155,19 +175,19 @@ class Layout:
             self._join_as_worker(kvstore)
             if self.count == size:
                 self._replicas = split(
-                    [node for node, _ in rendezvous.values(range(size), _timeout())], self._replica_size
+                    [node for node, _ in rendezvous.values(range(size), _join_timeout())], self._replica_size
                 )
             return
         if self._replica_size not in (None, size):
             raise refused("replica_size", self._replica_size, f"None: these {size} processes are one worker of the job")
         self.nested, self.replica = True, Replica([range(size)], spanning[0].process_group)
-        store = self.store
-        self.index, self.count = self.replica.together(lambda: store and (store.rank, store.num_workers))[0]
+        place = None if self.store is None else (self.store.rank, self.store.num_workers)
+        self.index, self.count = self.replica.leader_value(place)
         self.rank, self.processes = self.index * size + rank, self.count * size
 
-    def _start(self, name: str, found: list[Any], shards: list[int]) -> None:
+    def _start(self, name: str, ddps: list[Any], shards: list[int]) -> None:
         rank, size, config = self.rank, self.processes, read_config(os.environ, ())
-        widest = max(found, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
+        widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
         own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
         path = config.resume or config.snapshot_dir
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
@@ -188,10 +208,10 @@ class Layout:
             self._join_as_worker(name)
             return
         self._replicas = replicas
-        self._take_over(found)
-        self.replica = Replica(replicas, widest and widest.process_group)
+        self._narrow(ddps)
+        self.replica = Replica(replicas, None if widest is None else widest.process_group)
         self.index, self.count = next(i for i, ranks in enumerate(replicas) if rank in ranks), len(replicas)
-        self.replica.together(lambda: self._start_separate_job(name, config))
+        self.replica.run_on_all_ranks(partial(self._start_separate_job, name, config))
         next_port = config.root_port and config.root_port + self.shards
         BESIDE_SEPARATE_JOBS.update(snapshot_dir="", resume="", dashboard="off", root_port=next_port)
 
@@ -203,10 +223,10 @@ class Layout:
         adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
         with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:
             self.store = DistStore(store_name(name), job)
-        _STORES.append(self.store)
+        _SEPARATE_STORES.append(self.store)
 
-    def _take_over(self, found: list[Any]) -> None:
-        new = [ddp for ddp in found if ddp not in self._known]
+    def _narrow(self, ddps: list[Any]) -> None:
+        new = [ddp for ddp in ddps if ddp not in self._known]
         size = sum(map(len, self._replicas))
         spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
         for ddp in spanning:
@@ -214,20 +234,23 @@ class Layout:
         for ddp in spanning:
             if self._narrow_group is None:
                 backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
-                self._narrow_group, _ = dist.new_subgroups_by_enumeration(self._replicas, backend=backend)
-                self._announce(size)
+                self._narrow_group = new_subgroups(self._replicas, backend=backend)
+                self._log_narrowing(size)
             wrappers.narrow(ddp, self._narrow_group)
             self._narrowed.add(ddp)
         self._known.update(new)
         shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
-        if self.store is not None and self.store.rank == 0 and shared_by > self.replica.size:
+        if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
+            return
+        self.store.expect_identical_pushes()
+        if self.store.rank == 0:
             log.warning(
                 "%d processes share a DDP model, and each is a worker of this job and sends the same pseudo-gradient. "
                 "To send it once, start a new job with torchrun, create LocalSteps after DDP, and pass it no store",
                 shared_by,
             )
 
-    def _announce(self, size: int) -> None:
+    def _log_narrowing(self, size: int) -> None:
         if dist.get_rank() == 0:
             sizes = " or ".join(map(str, sorted(set(map(len, self._replicas)))))
             now = "each process trains on its own" if sizes == "1" else f"it all-reduces within replicas of {sizes}"
@@ -250,18 +273,18 @@ def _worker_name() -> str | None:
     return f"{worker} {guest} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or guest else None
 
 
-def _timeout() -> float:
+def _join_timeout() -> float:
     return start_timeout(read_config(os.environ, ()))
 
 
-def _all_came(rendezvous: Rendezvous, size: int) -> bool:
+def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
     """Whether every process creates LocalSteps. A script may do so in one process per machine, and broadcast itself."""
-    came = not rendezvous.missing([str(rank) for rank in range(size)], _timeout())
-    if came and rendezvous.store.compare_set("came", "", "all") != b"all":
+    arrived = not rendezvous.missing([str(rank) for rank in range(size)], _join_timeout())
+    if arrived and rendezvous.store.compare_set("came", "", "all") != b"all":
         raise ConfigError(
             "this process created LocalSteps after the others had stopped waiting for it: raise KVSTORE_JOIN_TIMEOUT"
         )
-    return came or rendezvous.store.compare_set("came", "", "some") == b"all"
+    return arrived or rendezvous.store.compare_set("came", "", "some") == b"all"
 
 
 def _check_sharded(replicas: list[list[int]], config: Config) -> None:

@@ -22,8 +22,8 @@ class ScheduleCatchUp:
         self._new: list[tuple[Any, int]] = []
         self._per_step: list[Any] = []
 
-    def add(self, holders: Iterable[Any]) -> None:
-        self._new += [(holder, holder.last_epoch) for holder in holders if is_schedule(holder)]
+    def add(self, stateful_objects: Iterable[Any]) -> None:
+        self._new += [(scheduler, scheduler.last_epoch) for scheduler in filter(is_schedule, stateful_objects)]
 
     def advance_to(self, steps: int) -> None:
         """Call it after a training step, with the number of steps of the whole training."""

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import logging
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from typing import Any
 
-import msgspec
 import numpy as np
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.parameters import as_stored, has_elements
-from kvstore.terms import Failure
+from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
+from kvstore.checkpoint.consensus import all_gather_exchange, run_on_all_ranks
+from kvstore.errors import ConfigError
+from kvstore.launchers.process_group import new_subgroups
 from kvstore.values.dtypes import NDArray
 
-PATIENCE = timedelta(hours=6)
-"""How long processes wait for one of their replica that is in a round. That one has the store's deadlines, and if it
-dies, gloo reports it at once. NCCL's watchdog would end the wait for a slow link after ten minutes."""
+log = logging.getLogger("kvstore")
+
+LEADER_TIMEOUT = timedelta(hours=6)
+"""How long followers wait for a leader that is in a round. The leader has the store's deadlines, and if it dies, gloo
+reports it at once. NCCL's watchdog would end the wait for a slow link after ten minutes."""
+BARRIER_WARNING_SECONDS = 60.0
 
 
 class Replica:
-    """This process's replica. The first of its processes leads."""
+    """This process's replica. `position` is its place in it; the leader has 0."""
 
     def __init__(self, replicas: Sequence[Sequence[int]] = (), device_group: Any = None) -> None:
         """`replicas`: the ranks of all replicas, the same in every process. `device_group`: for tensors on a GPU."""
@@ -31,25 +37,35 @@ class Replica:
         if any(len(ranks) > 1 for ranks in replicas):
             self._ranks = next(sorted(ranks) for ranks in replicas if dist.get_rank() in ranks)
             self.position = self._ranks.index(dist.get_rank())
-            self._group, _ = dist.new_subgroups_by_enumeration([list(ranks) for ranks in replicas], PATIENCE, "gloo")
+            self._group = new_subgroups(replicas, LEADER_TIMEOUT, "gloo")
         self.size = len(self._ranks)
+        self.exchanges = [all_gather_exchange(self.all_gather)] if self.size > 1 else []
+        """The arguments with which `run_on_all_ranks` spans this replica."""
 
-    def together(self, act: Callable[[], Any]) -> list[Any]:
-        """Call `act` in every process, and return the results, which must fit JSON. If one fails, all raise."""
+    def run_on_all_ranks(self, action: Callable[[], Any]) -> list[Any]:
+        """Call `action` in every process, and return the results, which must fit JSON. If one fails, all raise."""
+        return run_on_all_ranks(action, *self.exchanges)
+
+    def leader_value(self, value: Any) -> Any:
+        """Return the leader's `value`, which must fit JSON."""
+        return self.run_on_all_ranks(lambda: value)[0]
+
+    def barrier(self, call: str) -> None:
+        """Wait until every process has entered the public method `call`. Raises ConfigError if one is in another."""
         if self.size == 1:
-            return [act()]
+            return
+        remedy = f"call {call} in every process, not only on rank 0"
+        text = "rank %d is waiting for the other processes of its replica: %s"
+        warning = threading.Timer(BARRIER_WARNING_SECONDS, log.warning, (text, dist.get_rank(), remedy))
+        warning.start()
         try:
-            result = act()
-        except Exception as error:
-            self._gather_json([None, Failure.of(error)])
-            raise
-        outcomes = self._gather_json([result, None])
-        for _, failure in outcomes:
-            if failure is not None:
-                raise msgspec.convert(failure, Failure).to_error()
-        return [result for result, _ in outcomes]
+            calls = self.run_on_all_ranks(lambda: call)
+        finally:
+            warning.cancel()
+        if any(other != call for other in calls):
+            raise ConfigError(f"the other processes of replica {list(self._ranks)} made another call: {remedy}")
 
-    def gather(self, data: NDArray) -> list[NDArray]:
+    def all_gather(self, data: NDArray) -> list[NDArray]:
         """Return the bytes of every process."""
         if self.size == 1:
             return [data]
@@ -61,14 +77,27 @@ class Replica:
         dist.all_gather(received, own, self._group)
         return [part[: int(size)] for part, size in zip(parts, sizes, strict=False)]
 
-    def share(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Give all processes the leader's values, in place."""
-        for tensor in map(as_stored, tensors if self.size > 1 else ()):
-            if has_elements(tensor) and tensor.numel():
-                dense = tensor.contiguous()
-                dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(tensor))
-                if dense is not tensor:
-                    tensor.copy_(dense)
+    def broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Give all processes the leader's values, in place. Buffers also get the leader's shapes."""
+        if self.size == 1:
+            return
+        tensors = [tensor for tensor in tensors if has_elements(tensor)]
+        for tensor, shape in zip(tensors, self.leader_value([list(t.shape) for t in tensors]), strict=True):
+            if list(tensor.shape) != shape and not is_sharded(tensor):
+                tensor.resize_(shape)
+            if (stored := as_stored(tensor)).numel():
+                dense = stored.contiguous()
+                dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(stored))
+                if dense is not stored:
+                    stored.copy_(dense)
+
+    def broadcast_bytes(self, data: NDArray | None) -> NDArray:
+        """Return the leader's bytes."""
+        tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
+        if data is not None and self.position == 0:
+            tensor = torch.from_numpy(data)
+        self.broadcast([tensor])
+        return np.asarray(tensor.numpy())
 
     def average(self, tensors: Iterable[torch.Tensor]) -> None:
         """Give all processes the mean of their values, in place."""
@@ -77,17 +106,5 @@ class Replica:
             dist.all_reduce(total, group=self._group_for(tensor))
             tensor.copy_(total / self.size)
 
-    def share_bytes(self, data: NDArray | None) -> NDArray:
-        """Return the leader's bytes."""
-        size = torch.tensor(0 if data is None else len(data), device="cpu")
-        self.share([size])
-        data = np.empty(int(size), np.uint8) if data is None or self.position else data
-        self.share([torch.from_numpy(data)])
-        return data
-
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group
-
-    def _gather_json(self, value: Any) -> list[Any]:
-        parts = self.gather(np.frombuffer(msgspec.json.encode(value), np.uint8))
-        return [msgspec.json.decode(part.tobytes()) for part in parts]

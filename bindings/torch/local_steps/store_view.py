@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from os import PathLike, environ, fspath
 from typing import Any
 
@@ -13,13 +14,13 @@ from kvstore.launchers.place import foreign_local_rank
 from kvstore.local.store import LocalStore
 from kvstore.store import KVStore
 
-_OF_THE_PROCESS = ("stats", "metrics", "log", "num_dead_node", "is_capable", "average", "on_change", "close")
-"""A process that is no worker answers these like a store that has sent nothing."""
-_OF_THE_WORKER = (
+_PROCESS_METHODS = ("stats", "metrics", "log", "num_dead_node", "is_capable", "average", "on_change", "close")
+"""A follower answers these like a store that has sent nothing."""
+_WORKER_METHODS = (
     *("set_optimizer", "set_learning_rate", "save_optimizer_states", "load_optimizer_states"),
     *("set_gradient_compression", "clear_gradient_compression"),
 )
-"""These concern the rounds of `LocalSteps`, so a process that is no worker ignores them."""
+"""These concern the rounds of `LocalSteps`, so a follower ignores them."""
 
 
 class StoreView:
@@ -32,7 +33,7 @@ class StoreView:
         self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
         self.workers = tuple(range(layout.processes))
         self._layout, self._before_save, self._after_load = layout, before_save, after_load
-        self._own: KVStore = layout.store or LocalStore("device")
+        self._store: KVStore = layout.store or LocalStore("device")
         self.refresh()
 
     @property
@@ -42,11 +43,11 @@ class StoreView:
 
     @property
     def user_state(self) -> dict[str, Any]:
-        return self._own.user_state
+        return self._store.user_state
 
     @user_state.setter
     def user_state(self, state: dict[str, Any]) -> None:
-        self._own.user_state = state
+        self._store.user_state = state
 
     @property
     def store_of_all(self) -> KVStore:
@@ -60,45 +61,49 @@ class StoreView:
 
     def refresh(self) -> None:
         """Take the leader's position in the training. All processes of the replica call it."""
-        own = self._own
-        leader = self._layout.replica.together(lambda: (own.round, own.joined_at, own.replaces, own.user_state))[0]
-        self.round, self.joined_at, self.replaces, self.user_state = leader
+        store = self._store
+        state = self._layout.replica.leader_value((store.round, store.joined_at, store.replaces, store.user_state))
+        self.round, self.joined_at, self.replaces, self.user_state = state
 
     def barrier(self) -> None:
-        self._layout.replica.together(lambda: None)
-        self._layout.replica.together(self._own.barrier)
+        self._layout.replica.barrier("kvstore.barrier")
+        self._layout.replica.run_on_all_ranks(self._store.barrier)
 
     def save(self, path: str | PathLike[str]) -> None:
         """As `KVStore.save`. A sharded model has one set of files for each shard, PATH.shardN."""
+        self._layout.replica.barrier("kvstore.save")
         self._before_save()
-        self._layout.replica.together(lambda: self._layout.follows or self._own.save(self._file(path)))
+        self._layout.replica.run_on_all_ranks(partial(self._save_as_worker, path))
 
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
-        layout = self._layout
-
-        def load() -> None:
-            if layout.follows:
-                return
-            if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
-                raise CheckpointError(
-                    f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a "
-                    "worker. To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps", path=fspath(path),
-                )  # fmt: skip
-            self._own.load(self._file(path))
-
-        layout.replica.together(load)
+        self._layout.replica.run_on_all_ranks(partial(self._load_as_worker, path))
         self.refresh()
         self._after_load()
 
     def __getattr__(self, name: str) -> Any:
-        if name in _OF_THE_WORKER and self._layout.follows:
+        if name in _WORKER_METHODS and self._layout.is_follower:
             return lambda *arguments, **keywords: None
-        if name in _OF_THE_PROCESS or name in _OF_THE_WORKER:
-            return getattr(self._own, name)
+        if name in _PROCESS_METHODS or name in _WORKER_METHODS:
+            return getattr(self._store, name)
         if name.startswith("_") or not hasattr(KVStore, name):
             raise AttributeError(f"a store has no attribute {name!r}")
         return getattr(self.store_of_all, name)
+
+    def _save_as_worker(self, path: str | PathLike[str]) -> None:
+        if not self._layout.is_follower:
+            self._store.save(self._file(path))
+
+    def _load_as_worker(self, path: str | PathLike[str]) -> None:
+        layout = self._layout
+        if layout.is_follower:
+            return
+        if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
+            raise CheckpointError(
+                f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a worker. "
+                "To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps", path=fspath(path),
+            )  # fmt: skip
+        self._store.load(self._file(path))
 
     def _file(self, path: str | PathLike[str]) -> str:
         return fspath(path) + (f".shard{self._layout.replica.position}" if self._layout.sharded else "")

@@ -1,19 +1,27 @@
 """The part of `LocalSteps` in a process that is a worker of a store: the rounds, edits of the model, saved progress.
 
-Methods that change tensors of the model return their names, so that the other processes of the replica can follow.
+Methods that overwrite tensors of the model return their names, so that the leader can broadcast them to its followers.
 """
 
 from __future__ import annotations
 
+import copy
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import msgspec
 import numpy as np
 
-from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState, persistent_buffers
-from kvstore.bindings.torch.edits import Edits, FrozenEdits
+from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
+from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
+from kvstore.bindings.torch.edits import Edits
+from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck
+from kvstore.bindings.torch.local_steps.final_state import FinalState
+from kvstore.bindings.torch.local_steps.notices import NoticeBoard
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.replicas import reconcile
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
@@ -21,7 +29,7 @@ from kvstore.checkpoint.format import Checkpoint
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
-from kvstore.local_steps.pace import note_round, steps_after
+from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.values.arrays import Template, like
@@ -30,162 +38,177 @@ from torch import Tensor, as_tensor, nn
 
 log = logging.getLogger("kvstore")
 
-PROGRESS = "local steps"
-"""Names a worker's weights and step count in a file of `save`, which may be written between two rounds."""
-_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
-_KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
+_BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
+_TRAINED_KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 """The names of all parameters that have ever been trained on each store, which cannot delete a key."""
 
 
-class Worker:
-    """Call `share_frozen` if wanted, then `start`. The caller keeps `parameters` up to date, and reports changes."""
+class WorkerStatus(msgspec.Struct, frozen=True):
+    """The state of a worker that every process of its replica knows after each call."""
 
-    def __init__(self, store: KVStore, parameters: Parameters, settings: Mapping[str, Any], sharded: bool) -> None:
-        """`settings`: the arguments of `kvstore.LocalSteps`."""
+    steps: int = 0
+    syncs_next: bool = False
+    rounds: int = 0
+    byte_counts: dict[str, int] = {}
+
+
+class Worker:
+    """The caller keeps `parameters` up to date, and reports changes of their structure to `rebind`."""
+
+    def __init__(
+        self,
+        store: KVStore,
+        parameters: Parameters,
+        settings: Mapping[str, Any],
+        *,
+        sync_frozen: bool,
+        detect_edits: bool,
+    ) -> None:
+        """Give the model rank 0's values, or those of a resumed job. `settings` are passed to `kvstore.LocalSteps`."""
         self.kvstore = store
-        self._parameters, self._settings, self._sharded = parameters, settings, sharded
-        self._keys = keys = BindingKeys(store, succeeds=True)
-        keys.claim_optimizer()
+        self._parameters, self._settings = parameters, settings
+        self._keys = BindingKeys(store, succeeds=True)
+        self._keys.claim_optimizer()
         try:
             self._local = ArrayLocalSteps(store, self._tensors(), **settings)
         except BaseException:  # a refused setting must not keep the next `LocalSteps` from the store
-            keys.release()
+            self._keys.release()
             raise
-        _KEYS.setdefault(store, set()).update(parameters.tensors)
-        self._registered_state = RegisteredState(keys, parameters, replicated=False)
-        self._just_resumed = self._has_loaded = bool(store.joined_at)
-        self._warned = False
-        self._counters: dict[str, Any] | None = None
-        """The store's, until the next exchange; they take too long to compute in every step."""
+        _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
+        self._was_sharded = any(map(_is_split, parameters.tensors.values()))
+        self._just_resumed = self._loaded_checkpoint = bool(store.joined_at)
+        self._warned_of_untracked = False
+        self._byte_counts: dict[str, int] | None = None
+        """Cached until the next round, with `_rounds`: the store takes too long to compute them in every step."""
+        self._rounds = 0
 
-    def share_frozen(self) -> None:
-        broadcast_tensors(self.kvstore, self._parameters.frozen)
-        if isinstance(self._parameters.source, nn.Module):
-            self._registered_state.add(self._parameters.source)
+        self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
+        excluded_keys = copy.copy(self._keys)
+        excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
+        self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
+        if sync_frozen:
+            broadcast_tensors(store, parameters.frozen)
+            if isinstance(parameters.source, nn.Module):
+                self._registered_state.add(parameters.source)  # its buffers
+        board = NoticeBoard(store)  # also holds all workers until the slowest has received the model
+        self._checkpoint_check = CheckpointCheck(store, board)
+        self._frozen_check = FrozenEditCheck(store, board, parameters.frozen, detect_edits)
+        self._final_state: FinalState | None = None
+        if isinstance(store, DistStore) and store.num_workers > 1:
+            self._final_state = FinalState(store, board, parameters)
 
-    def start(self) -> None:
         if (progress := self._registered_state.add_to_save(PROGRESS, self.progress)) is not None:
             self._restore_progress(progress)
-        self._edits = Edits(self._parameters, resumed=self._just_resumed)
+        self._edits = Edits(parameters, resumed=self._just_resumed, enabled=detect_edits)
         self._edits.watch_optimizers(self._local.set_weights)
-        self._frozen_edits = FrozenEdits(self._parameters.frozen)
-        self._registered_state.after_load(self._loaded)
+        self._registered_state.after_load(self._after_store_load)
 
     @property
     def steps(self) -> int:
         return self._local.steps
 
-    def status(self) -> dict[str, Any]:
-        """Return what the other processes of the replica need to know after each call."""
-        if self._counters is None:
+    @property
+    def trained_names(self) -> list[str]:
+        return list(self._parameters.tensors)
+
+    def status(self) -> WorkerStatus:
+        if self._byte_counts is None:
             total = self.kvstore.stats()["total"]
-            self._counters = {"rounds": self.kvstore.round, "total": {name: total[name] for name in _COUNTERS}}
-        return {"steps": self.steps, "syncs_next": self._local.syncs_next, **self._counters}
+            self._rounds, self._byte_counts = self.kvstore.round, {name: total[name] for name in _BYTE_COUNTERS}
+        return WorkerStatus(self.steps, self._local.syncs_next, self._rounds, self._byte_counts)
 
-    def takes_checkpoints(self) -> bool:
-        """Whether the job writes periodic checkpoints."""
-        return isinstance(self.kvstore, DistStore) and bool(self.kvstore._config.snapshot_dir)
-
-    def register_state(self, *holders: Any) -> bool:
+    def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> bool:
         """Return whether they may have been loaded from a checkpoint."""
-        self._registered_state.add(*holders)
-        return self._has_loaded or self.kvstore.replaces
+        (self._excluded_state if is_excluded_state else self._registered_state).add(*stateful_objects)
+        return self._loaded_checkpoint or self.kvstore.replaces
 
-    def step(self) -> list[str]:
-        first, self._just_resumed = self._just_resumed, False
-        if first and not any(hasattr(holder, "param_groups") for holder in self._registered_state.holders):
+    def step(self, has_registered_optimizer: bool) -> list[str]:
+        first_after_resume, self._just_resumed = self._just_resumed, False
+        if first_after_resume and not has_registered_optimizer:
             log.warning(
                 "this worker's optimizer starts without state, and its learning-rate schedule restarts: "
                 "local.register_state(optimizer, scheduler) includes them in checkpoints"
             )
         self._registered_state.release_checkpoints()
-        self._warn_of_strangers()
-        if not self._local.syncs_next:
-            self._local.step(self._tensors())
-            jumps = self._edits.take()
-            return list(self._parameters.tensors) if first else jumps  # in a resumed job, `Edits` may have undone some
-        changed = self._before_round()
+        self._excluded_state.release_checkpoints()
+        self._warn_of_untracked_parameters()
+        if self._local.syncs_next:
+            return self._synchronize()
         self._local.step(self._tensors())
-        self._edits.accept(self._parameters.tensors)
-        if self.steps % self._local.every == 0:
-            self._edits.end_window()
-            self._registered_state.round_ended()
-        return [*self._parameters.tensors, *changed]
-
-    def jumps(self) -> list[str]:
-        """Return the parameters that were loaded or reinitialized since the last step."""
-        self._edits.look(self._edits.optimized())
-        return self._edits.take()
-
-    def accept(self) -> None:
-        """Count what has changed since `jumps` as training."""
-        self._edits.accept(self._parameters.tensors)
+        updated = self._edits.take()
+        return self.trained_names if first_after_resume else updated  # `Edits` may have undone updates after a resume
 
     def finish(self) -> list[str]:
-        changed = self._before_round()
+        self._prepare_round()
         self._local.finish(self._tensors())
-        self._edits.accept(self._parameters.tensors)
-        buffers = self._share_buffers()
-        self._registered_state.round_ended()
-        return [*self._parameters.tensors, *changed, *buffers]
+        self.accept_weights()
+        written = self._equalize()
+        self._capture_registered_state()
+        self._checkpoint_check.flush()
+        return written
 
     def restart(self, steps: int) -> list[str]:
+        self._checkpoint_check.flush()
         self.release_keys()
         self._edits.watch_optimizers(None)
         del self._local  # frees its copies of the model first
         self._local = ArrayLocalSteps(self.kvstore, self._tensors(), **self._settings)
         self._local.steps = steps
-        note_round(self.kvstore, steps)
+        record_round(self.kvstore, steps)
         self._edits.watch_optimizers(self._local.set_weights)
-        self._accept_loaded()
-        return [*self._parameters.tensors, *self._share_buffers()]
+        self._accept_loaded_weights()
+        return self._equalize()
+
+    def detect_external_updates(self) -> list[str]:
+        """Return the parameters that were loaded or reinitialized since the last step."""
+        self._edits.detect(self._edits.optimized())
+        return self._edits.take()
+
+    def accept_weights(self) -> None:
+        """Count all changes since `detect_external_updates` as training."""
+        self._edits.accept(self._parameters.tensors)
 
     def set_weights(self) -> list[str]:
         self._edits.trust_next_edit()
-        self._edits.accept(self._parameters.tensors)
+        self.accept_weights()
         self._local.set_weights(self._tensors())
-        return list(self._parameters.tensors)
+        return self.trained_names
 
     def rebind(self, change: Change) -> list[str]:
         """Exchange the parameters that the model has now."""
-        if (
-            not self._sharded
-            and self.kvstore.num_workers > 1
-            and any(map(_is_split, self._parameters.tensors.values()))
-        ):
+        is_split = any(map(_is_split, self._parameters.tensors.values()))
+        if is_split and not self._was_sharded and self.kvstore.num_workers > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
         self._local.rebind(self._tensors())
-        _KEYS[self.kvstore].update(change.defined)
+        _TRAINED_KEYS[self.kvstore].update(change.defined)
         self._edits.accept(change.defined)
-        self._edits.look(change.replaced)
-        self._reconcile_frozen(change.frozen)
+        self._edits.detect(change.replaced)
+        reconcile(self.kvstore, change.frozen)
+        self._frozen_check.accept(change.frozen)
         return [*self._parameters.tensors, *self._parameters.frozen]
 
     def close(self) -> None:
         """Leave the store to the next binding."""
-        self.release_keys(everything=True)
+        self._checkpoint_check.flush()
+        self.release_keys(include_trained=True)
         self._keys.release()
 
-    def release_keys(self, everything: bool = False) -> dict[Key, NDArray]:
-        """Wait for the rounds in flight, and empty the keys of parameters that are not trained now. Return them."""
-        self._local.state_dict()
-        names = sorted(_KEYS[self.kvstore].difference(() if everything else self._parameters.tensors))
+    def release_keys(self, include_trained: bool = False) -> dict[Key, NDArray]:
+        """Empty the keys of parameters that are no longer trained, and return their new values."""
+        self._local.state_dict()  # waits for the rounds in flight
+        names = sorted(_TRAINED_KEYS[self.kvstore].difference(() if include_trained else self._parameters.tensors))
         empty: dict[Key, NDArray] = {name: np.empty(0, np.float32) for name in names}
         if empty:
             self.kvstore.broadcast(list(empty), list(empty.values()))
         return empty
 
-    @property
-    def trained(self) -> list[str]:
-        return list(self._parameters.tensors)
-
-    def misfit(self, trained: list[str]) -> str | None:
+    def find_mismatch(self, trained_names: list[str]) -> str | None:
         """Return a parameter that is trained now but not among these, or one of these that the model lacks."""
-        lacking = set(trained) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
-        return min(lacking | (self._parameters.tensors.keys() - set(trained)), default=None)
+        lacking = set(trained_names) - self._parameters.tensors.keys() - self._parameters.frozen.keys()
+        return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
 
     def state_dict(self) -> dict[str, Any]:
-        self._edits.look(self._edits.optimized())
+        self._edits.detect(self._edits.optimized())
         state = self._local.state_dict()
         for part in ("sent", "loaded"):
             state[part] = {key: like(_host_template(array), array) for key, array in state[part].items()}
@@ -196,67 +219,88 @@ class Worker:
         self._edits.trust_next_edit()
 
     def progress(self) -> dict[str, Any]:
-        """Return this worker's weights and `state_dict`."""
+        """Return this worker's weights and `state_dict`. It waits for a round in flight."""
         state = self.state_dict()
         arrays = {part: list(state.pop(part).items()) for part in ("sent", "loaded")}  # names may look like numbers
         return {"counts": state, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
 
-    def identity(self, progress: Mapping[str, Any]) -> str:
+    def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
         return f"{progress['counts']['checksum']} {'' if self._settings['balance'] else self.steps}"
+
+    def announce_checkpoint(self, directory: Path) -> None:
+        """Tell the other workers that this one saves now. A warning follows later if they have not saved too."""
+        common_steps = 0 if self._settings["balance"] else self.steps
+        self._checkpoint_check.note_checkpoint(directory, self.steps // self._local.sync_every, common_steps)
 
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""
         self._restore_progress(progress)
-        self._accept_loaded()
+        self._accept_loaded_weights()
+
+    def _synchronize(self) -> list[str]:
+        """Take a step that begins or ends a round."""
+        local = self._local
+        self._prepare_round()
+        self._frozen_check.before_round(self.steps // local.sync_every)
+        local.step(self._tensors())
+        self.accept_weights()
+        if self.steps % local.sync_every == 0:
+            self._edits.end_window()
+            self._capture_registered_state()
+        completed_intervals = (self.steps - local.delay) // local.sync_every
+        self._checkpoint_check.after_round(completed_intervals)
+        return [*self._parameters.tensors, *self._frozen_check.after_round(completed_intervals)]
+
+    def _prepare_round(self) -> None:
+        self._byte_counts = None
+        self.detect_external_updates()
+        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
+
+    def _capture_registered_state(self) -> None:
+        self._registered_state.round_ended()
+        self._excluded_state.round_ended()
+
+    def _equalize(self) -> list[str]:
+        if self._final_state is None:
+            frozen = [name for name in shared_buffers(self._parameters) if name in self._parameters.frozen]
+        else:
+            frozen = self._final_state.equalize()
+            self._frozen_check.accept(self._parameters.frozen)
+            self.detect_external_updates()  # this worker may have received weights that rank 0 had loaded
+        return [*self._parameters.tensors, *frozen]
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._local.load_state_dict(progress["counts"] | arrays)
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
 
-    def _accept_loaded(self) -> None:
+    def _accept_loaded_weights(self) -> None:
         self._edits.trust_next_edit()
-        self._edits.accept(self._parameters.tensors)
-        self._counters, self._just_resumed = None, False
+        self.accept_weights()
+        self._byte_counts, self._just_resumed = None, False
 
-    def _loaded(self, checkpoint: Checkpoint) -> None:
+    def _after_store_load(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
         progress = self._registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
-            weights = self.kvstore.pull(list(self._parameters.tensors))
+            weights = self.kvstore.pull(self.trained_names)
             tensors = list(zip(self._parameters.tensors, map(as_tensor, weights), strict=True))
-            counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.every)}
+            counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.sync_every)}
             progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
         self.restore(progress)
-        self._has_loaded = True
+        self._loaded_checkpoint = True
 
-    def _before_round(self) -> list[str]:
-        self._counters = None
-        self.jumps()
-        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
-        return self._reconcile_frozen({})
-
-    def _share_buffers(self) -> list[str]:
-        buffers = persistent_buffers(self._parameters.source)
-        if not self.kvstore.replaces:  # a replacement does not meet the others in broadcasts
-            broadcast_tensors(self.kvstore, buffers)
-        return [name for name in buffers if name in self._parameters.frozen]
-
-    def _warn_of_strangers(self) -> None:
-        strangers = [tensor for tensor in self._edits.strangers if id(tensor) not in self._parameters.names]
-        if strangers and not self._warned:
-            self._warned = True
+    def _warn_of_untracked_parameters(self) -> None:
+        untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
+        if untracked and not self._warned_of_untracked:
+            self._warned_of_untracked = True
             log.warning(
                 "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
-                "between ranks: call local.rebind(model) on every rank", len(strangers), tuple(strangers[0].shape),
+                "between ranks. If the ranks share them, call local.rebind(model) on every rank. If each rank has its "
+                "own, create LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
+                len(untracked), tuple(untracked[0].shape),
             )  # fmt: skip
-
-    def _reconcile_frozen(self, new: Mapping[str, Tensor]) -> list[str]:
-        changed = self._frozen_edits.changed(self._parameters.frozen) | dict(new)
-        reconcile(self.kvstore, changed)
-        self._frozen_edits.accept(changed)
-        return list(changed)
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: as_stored(tensor) for name, tensor in self._parameters.tensors.items()}

@@ -179,6 +179,60 @@ def check_one_machine(state):
     assert ("has 2 replicas, and this job has 4" in logged.getvalue()) == (rank == 0)
 
 
+class Recommender(nn.Module):
+    """Each rank has a table of its own outside DDP, and a bias inside that DDP ignores."""
+
+    def __init__(self):
+        super().__init__()
+        dense = model(rank)
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(dense, ["2.bias"])
+        self.table = nn.Linear(6, 6, bias=bool(rank % 2))
+        self.dense = DistributedDataParallel(dense)
+
+    def forward(self, inputs):
+        return self.dense(self.table(inputs))
+
+
+def check_excluded():
+    net = Recommender()
+    table, optimizer = flat(net.table), sgd(net)
+    local = LocalSteps(net, **EXACT)
+    local.register_state(optimizer)
+    assert local.replica_size == 2 and torch.equal(flat(net.table), table)
+    assert ("such as 'table.weight', so each rank keeps its own" in logged.getvalue()) == (rank == 0)
+    check_resuming(net, optimizer, local)
+    local.kvstore.save(FOLDER / "excluded")
+    train(net, optimizer, local, 15)
+    wanted = flat(net)
+    local.kvstore.load(FOLDER / "excluded")
+    train(net, optimizer, local, 15)
+    assert torch.equal(flat(net), wanted)
+    table = flat(net.table)
+    local.finish()
+    assert torch.equal(flat(net.table), table) and "rebind" not in logged.getvalue()
+    assert len({float(bias) for bias in of_all(net.dense.module[2].bias.detach())}) == 4
+    check_one_model(net.dense.module[0], flat(net.dense.module[0]))
+    local.close()
+
+    net = nn.Sequential(model(rank)[0], DistributedDataParallel(model(rank)[2]))
+    LocalSteps(net, exclude=(), **EXACT).close()
+    check_one_model(net, flat(nn.Sequential(model(0)[0], model(0)[2])))
+
+
+def check_resized_buffers():
+    net = model(0)
+    net.register_buffer("ranges", torch.zeros(0))
+    ddp = DistributedDataParallel(net, broadcast_buffers=False)
+    local = LocalSteps(ddp, **EXACT)
+    if rank == 0:
+        net.ranges.resize_(3).fill_(7)
+    local.finish()
+    assert net.ranges.tolist() == [7, 7, 7]
+    with pytest.raises(kvstore.ConfigError, match="in every process, not only on rank 0"):
+        local.checkpoint_dict() if rank % 2 else local.save_checkpoint(FOLDER / "unused")
+    local.close()
+
+
 def check_fsdp():
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -211,6 +265,10 @@ def check_nested():
     train(ddp, optimizer, local, 6)
     local.finish()
     torch.testing.assert_close(flat(ddp), expected())
+    files = {
+        name.removeprefix("local_steps.").removesuffix(".safetensors") for name in local.checkpoint_dict()["files"]
+    }
+    assert rank or files == {"0.0", "0.1", "1.0", "1.1", "outer.0"}
     local.kvstore.set_gradient_compression({"type": "2bit", "threshold": 0.1})
     if rank < 2:
         optimizer.param_groups[0]["lr"] = float("nan")
@@ -231,6 +289,7 @@ else:
     os.environ |= {"NODE_RANK": "0", "MASTER_ADDR": "127.0.0.1", "DMLC_NUM_SERVER": "1"}
     check_fsdp()
     os.environ["NODE_RANK"] = str(rank // 2)
+    check_excluded()
     check_one_machine(check_ddp())
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes
 dist.barrier()

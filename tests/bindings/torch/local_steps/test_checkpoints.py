@@ -2,7 +2,9 @@
 
 import logging
 import shutil
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +14,7 @@ from kvstore.errors import CheckpointError, ClosedError, ConfigError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps import checks  # noqa: E402
 
 GOLDEN = Path(__file__).with_name("checkpoint_v1")
 
@@ -90,6 +93,74 @@ def test_a_missing_or_foreign_file_is_an_error_on_all_ranks_unless_allowed(make_
         (saved, *first), (other, *second) = make_job(2, 1).parallel(work)
     assert first == second == [saved, 6] and other != saved
     assert caplog.text.count("all replicas continue from") == 1
+
+
+@pytest.mark.parametrize("settings", [{}, {"delay": 3, "fragments": 2}])
+@pytest.mark.parametrize(
+    ("steps", "warning"),
+    [((5, 5), None), ((5, None), "replica 1 did not"), ((None, 4), "replica 0 did not"), ((5, 6), "replica 0 did not")],
+)
+def test_an_incomplete_checkpoint_is_reported_after_the_next_round(
+    make_job, tmp_path, caplog, settings, steps, warning
+):
+    def work(store):
+        run = Run(store, **settings)
+        if steps[store.rank]:
+            run.train(steps[store.rank]).local.save_checkpoint(tmp_path / f"{store.rank}", run.optimizer)
+        run.train(11)
+
+    make_job(2, 1).parallel(work)
+    assert caplog.text.count("is incomplete") == (warning is not None)
+    assert warning is None or warning in caplog.text
+
+
+def test_saving_waits_for_no_other_replica(make_job, tmp_path, caplog):
+    saved = threading.Event()
+
+    def work(store):
+        run = Run(store).train(5)
+        assert store.rank == 0 or saved.wait(60)
+        run.local.save_checkpoint(tmp_path, run.optimizer)
+        run.train(7)
+        saved.set()
+        run.local.finish()
+
+    make_job(2, 1).parallel(work)
+    assert "incomplete" not in caplog.text
+
+
+@pytest.mark.parametrize("end", ["close", "exit"])
+def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp_path, caplog, monkeypatch, end):
+    at_exit = []
+    monkeypatch.setattr(checks, "LAST_CHECKPOINT_TIMEOUT", 0)
+    monkeypatch.setattr(checks, "AtExit", lambda close: (at_exit.append(close), Mock())[1])
+
+    def work(store):
+        run = Run(store).train(3)
+        run.local.finish()
+        if store.rank == 0:
+            run.local.save_checkpoint(tmp_path, run.optimizer)
+        if end == "close":
+            run.local.close()
+        elif store.rank == 0:
+            at_exit[0](False)
+
+    make_job(2, 1).parallel(work)
+    assert f"{tmp_path} is incomplete: replica 1 did not save" in caplog.text
+
+
+def test_a_dictionary_is_complete_without_a_process_group(make_job):
+    def first(store):
+        run = Run(store, outer_momentum=0.9).train(6)
+        return run.local.checkpoint_dict(run.optimizer), run.train(9).values()
+
+    def second(store):
+        run = Run(store, outer_momentum=0.9)
+        run.local.load_checkpoint_dict(states[0], run.optimizer)
+        return run.train(9).values()
+
+    states, whole = zip(*make_job(3, 2).parallel(first), strict=True)
+    assert tuple(make_job(3, 1).parallel(second)) == whole
 
 
 def test_a_later_run_with_another_model_resumes_in_a_job_that_never_had_the_first(make_job, tmp_path):

@@ -7,14 +7,16 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.errors import ConfigError  # noqa: E402
 from tests.bindings.torch.saving.test_edits import RATE, model  # noqa: E402
 
 EVERY = 4
 
 
 class Run:
-    def __init__(self, store, dtype=torch.float32, **settings):
+    def __init__(self, store, dtype=torch.float32, frozen=False, **settings):
         self.net, self.rank, self.dtype = model().to(dtype), store.rank, dtype
+        self.net[2].requires_grad_(not frozen)
         self.local = LocalSteps(self.net, EVERY, store, **{"outer_momentum": 0.9, **settings})
         self.optimizer = torch.optim.SGD(self.net.parameters(), RATE)
 
@@ -75,3 +77,39 @@ def test_progress_before_freezing_is_averaged_once(make_job, settings):
         return averaged
 
     assert torch.equal(*make_job(2, 1).parallel(train))
+
+
+@pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}])
+def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, settings):
+    def train(store):
+        run = Run(store, frozen=True, **settings)
+        run.train(1)
+        run.net[2].load_state_dict(model(1 + store.rank)[2].state_dict())
+        run.train(2 * EVERY)
+        return run.net[2].weight
+
+    assert all(torch.equal(weight, model(1)[2].weight) for weight in make_job(2, 1).parallel(train))
+
+
+@pytest.mark.parametrize("editor", [0, 1])
+def test_an_edit_of_a_frozen_layer_on_one_rank_is_refused_without_an_agreement(make_job, editor):
+    def train(store):
+        run, store.agree = Run(store, frozen=True), None
+        if store.rank == editor:
+            run.net[2].load_state_dict(model(1)[2].state_dict())
+        run.train(EVERY)
+
+    errors = make_job(2, 1).errors(train)
+    assert errors[1 - editor] is None and isinstance(errors[editor], ConfigError)
+    assert f"changed the frozen parameter '2.weight', but rank {1 - editor} did not" in str(errors[editor])
+
+
+def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_job):
+    def start(store):
+        net = model(store.rank)
+        net[2].requires_grad_(False)
+        LocalSteps(net, kvstore=store, sync_frozen=False)
+        return net
+
+    _, net = make_job(2, 1).parallel(start)
+    assert torch.equal(net[2].weight, model(1)[2].weight) and torch.equal(net[3].weight, model(0)[3].weight)

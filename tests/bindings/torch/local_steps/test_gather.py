@@ -52,6 +52,7 @@ def main(folder):
             time.sleep(1.5 * TIMEOUT)  # the link
         return exchange(self, tag, messages, *rest)
 
+    gathered(rank)  # connects
     gather.PIECE_BYTES, Channel.exchange = 2000, slow_exchange
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT), default_group)
     collectives = default_group._get_sequence_number_for_group()

@@ -1,0 +1,326 @@
+"""Writes and restores the checkpoints of `LocalSteps.save_checkpoint` and `checkpoint_dict`, at any step.
+
+All files have the format of `kv.save`. Each process reads and writes only its own, so they need no shared file system:
+
+- `local_steps.R.P.safetensors`, of process P of replica R: its buffers, excluded parameters and stateful objects. A
+  worker adds its weights, step count and codec state. Under DDP, only the leader saves what is equal in the replica.
+- `local_steps.outer.P.safetensors`, of replica 0's workers: the global weights and the outer optimizer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import tempfile
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import numpy as np
+
+import torch
+from kvstore.bindings.torch.broadcast import broadcast_bytes
+from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
+from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
+    ExcludedState,
+    is_equal_in_replica,
+    shared_buffers,
+)
+from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.parameters import Parameters
+from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.layouts import OuterFile
+from kvstore.errors import CheckpointError
+from kvstore.terms import BROADCAST
+
+if TYPE_CHECKING:
+    from kvstore.bindings.torch.local_steps.layout import Layout
+    from kvstore.bindings.torch.local_steps.worker import Worker
+
+log = logging.getLogger("kvstore")
+
+VERSION = 1
+PATTERN = "local_steps.*.safetensors"
+# Entries of `Checkpoint.registered`. Stateful objects are stored as "holder 0", "holder 1" and so on.
+PROGRESS = "local steps"
+BUFFERS = "buffers"
+EXCLUDED = "excluded"
+_METADATA = "local steps"
+"""The entry of `Checkpoint.extra` that holds the `Metadata`."""
+
+
+class Metadata(msgspec.Struct, omit_defaults=True):
+    """Describes one process's file. Only the workers of replica 0 set the fields that have defaults."""
+
+    version: int
+    replicas: int
+    replica_size: int = msgspec.field(name="size")
+    sharded: bool
+    checkpoint_id: str = msgspec.field(name="identity")
+    """Equal in all files of one checkpoint."""
+    outer_summary: dict[str, Any] = msgspec.field(name="outer", default_factory=dict)
+    user_state: dict[str, Any] = {}
+    trained_names: list[str] = msgspec.field(name="trained", default_factory=list)
+
+
+class _Participant:
+    """One process's part in saving or loading one checkpoint."""
+
+    def __init__(self, layout: Layout, worker: Worker | None, parameters: Parameters, objects: Sequence[Any]) -> None:
+        self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, worker, parameters
+        # Files that were written without `exclude` have the excluded buffers in this entry.
+        self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
+        self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
+        self._own = Checkpoint()
+        """The content of this process's file."""
+        self._own_name, self._first_name, self._outer_name = (
+            PATTERN.replace("*", f"{replica}.{self._replica.position}") for replica in (layout.index, 0, "outer")
+        )
+
+
+class CheckpointWriter(_Participant):
+    def save(self, directory: Path) -> None:
+        """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
+        self._replica.barrier("save_checkpoint")
+        self._write(directory, announce=True)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the files of all processes on rank 0, and at least this process's on the others."""
+        self._replica.barrier("checkpoint_dict")
+        with tempfile.TemporaryDirectory() as folder:
+            # The store's deadlines, which progress extends, cover the time in which replica 0 reads the servers' state.
+            write = partial(self._write, Path(folder), announce=False)
+            self._layout.run_on_all_replicas(write, "checkpoint_dict", "checkpoint_dict failed")
+            files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
+        return {"version": VERSION, "files": self._gather(files)}
+
+    def _gather(self, files: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        layout = self._layout
+        if layout.nested or layout.group_spans_job:
+            for others in gather_states(files, next(iter(self._parameters.tensors.values())).device):
+                files = files | others
+        if layout.store is not None and not layout.group_spans_job:
+            for others in gather_through_store(files, layout.store):
+                files = files | others
+        if layout.nested:  # followers wait for their leader here, not in the script's next collective
+            self._replica.barrier("checkpoint_dict")
+        return files
+
+    def _write(self, directory: Path, announce: bool) -> None:
+        self._replica.run_on_all_ranks(partial(_make_directory, directory))
+        ids = self._replica.run_on_all_ranks(partial(self._save_worker_state, directory, announce))
+        checkpoint_id = ids[self._layout.worker_position]
+        self._replica.run_on_all_ranks(partial(self._write_own_file, directory, checkpoint_id))
+
+    def _save_worker_state(self, directory: Path, announce: bool) -> str | None:
+        """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
+        worker = self._worker
+        if worker is None:
+            return None
+        progress = worker.progress()
+        if announce:
+            worker.announce_checkpoint(directory)
+        self._own = worker.kvstore.checkpoints.save_servers(directory / self._outer_name)
+        self._own.registered[PROGRESS] = serialize(progress)
+        return worker.checkpoint_id(progress)
+
+    def _write_own_file(self, directory: Path, checkpoint_id: str) -> None:
+        layout, worker = self._layout, self._worker
+        for name, stateful in self._objects.items():
+            if worker is not None or name == BUFFERS or not is_equal_in_replica(stateful, self._parameters):
+                self._own.registered[name] = serialize(stateful)
+        if self._parameters.excluded:
+            self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
+        metadata = Metadata(VERSION, layout.count, self._replica.size, layout.sharded, checkpoint_id)
+        if worker is not None and layout.index == 0:
+            metadata.outer_summary = OuterFile.summary_of(directory / self._outer_name)
+            metadata.user_state = dict(worker.kvstore.checkpoints.user_state)
+            metadata.trained_names = worker.trained_names
+        self._own.extra[_METADATA] = msgspec.to_builtins(metadata)
+        write_checkpoint(directory / self._own_name, self._own)
+
+
+class CheckpointReader(_Participant):
+    """Call `read`, which changes nothing, and then `restore`. Both raise CheckpointError in all processes."""
+
+    _directory: Path
+    _metadata: Metadata
+    """That of replica 0's worker."""
+    _fallback_reason = ""
+    """Why all replicas continue from the state of replica 0, if they do."""
+
+    def unpack(self, state: Mapping[str, Any], directory: Path) -> None:
+        """Write the files of a `checkpoint_dict` that this process needs."""
+
+        def write_files() -> None:
+            if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
+                raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
+            needed = {self._own_name, self._first_name, *([self._outer_name] if self._layout.index == 0 else [])}
+            for name in needed & state["files"].keys():
+                state["files"][name].cpu().numpy().tofile(directory / name)
+
+        self._layout.run_on_all_replicas(write_files, "checkpoint", "the checkpoint was not loaded")
+
+    def read(self, directory: Path, strict: bool) -> list[str]:
+        """Return the names of the parameters that were trained when the checkpoint was saved."""
+        self._directory = directory
+        self._run_on_all_replicas(self._read_metadata)
+        metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
+        self._metadata = msgspec.convert(metadata, Metadata)
+        saved, now = self._metadata.replicas, self._layout.count
+        if saved != now:
+            self._fallback_reason = f"the checkpoint has {saved} replicas, and this job has {now}"
+        try:
+            self._read_own_file()
+        except CheckpointError as error:
+            if strict or self._fallback_reason:
+                raise
+            self._fallback_reason = str(error)
+            self._read_own_file()
+        return self._metadata.trained_names
+
+    def restore(self) -> None:
+        if self._fallback_reason:
+            if self._layout.rank == 0:
+                text = "all replicas continue from the weights and optimizer state of replica 0: %s"
+                log.warning(text, self._fallback_reason)
+            self._replica.run_on_all_ranks(self._adopt_first_replica)
+        for name in self._objects:
+            self._restore_object(name)
+        self._run_on_all_replicas(self._restore_excluded)
+        self._run_on_all_replicas(self._restore_worker)  # all wait for the slowest download, and not in a collective
+
+    def _run_on_all_replicas(self, action: Callable[[], None]) -> None:
+        self._layout.run_on_all_replicas(action, "checkpoint", f"{self._directory} was not loaded")
+
+    def _read_metadata(self) -> None:
+        if self._worker is None or self._layout.index:
+            return
+        file = self._directory / self._first_name
+        self._metadata = _metadata_of(read_header(file), file)
+        saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
+        if saved != now:
+            reason = f"{self._directory} has the model in {saved} shards, and this job has {now}: shard it as before"
+            raise CheckpointError(reason, path=str(self._directory))
+
+    def _broadcast_metadata(self) -> Any:
+        if self._worker is None:
+            return None
+        data = None if self._layout.index else np.frombuffer(msgspec.json.encode(self._metadata), np.uint8).copy()
+        return msgspec.json.decode(broadcast_bytes(self._worker.kvstore, data).tobytes())
+
+    def _read_own_file(self) -> None:
+        """Leave `_own` empty in a process that is to get another's state."""
+        self._own = Checkpoint()
+        self._run_on_all_replicas(self._read_as_worker)
+        saved_size = self._replica.leader_value(self._own.extra.get(_METADATA, {}).get("size"))
+        self._run_on_all_replicas(partial(self._read_as_follower, saved_size))
+
+    def _read_as_worker(self) -> None:
+        if self._worker is None:
+            return
+        if self._layout.index == 0:
+            self._own = self._read_file(self._own_name)
+            self._validate(self._worker)
+            OuterFile.verify(self._directory / self._outer_name, self._metadata.outer_summary)
+        elif not self._fallback_reason:
+            self._own = self._read_other_replica()
+            self._validate(self._worker)
+
+    def _read_as_follower(self, saved_size: int | None) -> None:
+        if self._worker is None and not self._fallback_reason and saved_size == self._replica.size:
+            self._own = self._read_other_replica()
+
+    def _read_other_replica(self) -> Checkpoint:
+        try:
+            return self._read_file(self._own_name)
+        except CheckpointError as error:
+            remedy = "Every process has to call save_checkpoint. With strict=False, all continue from replica 0's state"
+            raise CheckpointError(f"{error}. {remedy}", path=str(self._directory / self._own_name)) from error
+
+    def _read_file(self, name: str) -> Checkpoint:
+        file = self._directory / name
+        checkpoint = read_checkpoint(file)
+        if _metadata_of(checkpoint, file).checkpoint_id != self._metadata.checkpoint_id:
+            raise CheckpointError(f"{file} belongs to another checkpoint than the file of replica 0", path=str(file))
+        return checkpoint
+
+    def _validate(self, worker: Worker) -> None:
+        file = self._directory / self._own_name
+        if name := worker.find_mismatch(self._metadata.trained_names):
+            remedy = "Wrap and freeze the model as when saving"
+            if name in self._parameters.excluded:
+                remedy = "It is excluded now. Pass the same `exclude` as when saving; exclude=() shares all parameters"
+            text = f"{file} belongs to another model: only one of them trains {name!r}. {remedy}"
+            raise CheckpointError(text, path=str(file), key=name)
+        saved, given = (
+            len(names.keys() - {PROGRESS, BUFFERS, EXCLUDED}) for names in (self._own.registered, self._objects)
+        )
+        if saved != given:
+            raise CheckpointError(
+                f"{file} has the state of {saved} objects, such as an optimizer, but {given} were given: pass the same "
+                "objects as when saving", path=str(file),
+            )  # fmt: skip
+
+    def _adopt_first_replica(self) -> None:
+        """Put replica 0's state into `_own`. A worker that can read that replica's file downloads nothing."""
+        if self._worker is None:
+            return
+        self._own.arrays = {}
+        if self._layout.index:
+            with contextlib.suppress(CheckpointError):
+                self._own.registered = self._read_file(self._first_name).registered
+                self._own.registered.pop(EXCLUDED, None)
+        for name in (PROGRESS, *self._objects):
+            self._own.registered[name] = broadcast_bytes(self._worker.kvstore, self._own.registered.get(name))
+
+    def _restore_object(self, name: str) -> None:
+        """Load this process's state, or the leader's if it has none."""
+        state = self._own.registered.pop(name, None)
+        if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
+            leader_state = self._replica.broadcast_bytes(state)
+            state = leader_state if state is None else state
+        assert state is not None, "`_validate` has counted the worker's entries"
+        source = f"{name!r} in {self._directory / self._own_name}"
+        self._run_on_all_replicas(partial(deserialize_into, self._objects[name], state, source))
+
+    def _restore_excluded(self) -> None:
+        file = self._directory / self._own_name
+        if EXCLUDED in self._own.registered:
+            state = self._own.registered.pop(EXCLUDED)
+            deserialize_into(ExcludedState(self._parameters), state, f"the excluded parameters in {file}")
+        elif self._parameters.excluded:
+            log.warning(
+                "rank %d keeps the current values of its excluded parameters, such as %r: they were not loaded from %s",
+                self._layout.rank, next(iter(self._parameters.excluded)), file,
+            )  # fmt: skip
+
+    def _restore_worker(self) -> None:
+        """Load the servers' state, and then the worker's weights and step count."""
+        if self._worker is None:
+            return
+        store, retired = self._worker.kvstore, self._worker.release_keys()
+        needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
+        progress = self._own.registered.pop(PROGRESS)
+        store.load(
+            OuterFile(self._directory / self._outer_name, self._metadata.outer_summary, self._own, needed, retired)
+        )
+        store.user_state = self._metadata.user_state
+        self._worker.restore(deserialize(progress, str(self._directory)))
+
+
+def _make_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise CheckpointError(f"the directory {directory} cannot be created: {error}", path=str(directory)) from error
+
+
+def _metadata_of(checkpoint: Checkpoint, file: Path) -> Metadata:
+    with contextlib.suppress(msgspec.ValidationError):
+        if (metadata := msgspec.convert(checkpoint.extra.get(_METADATA), Metadata)).version == VERSION:
+            return metadata
+    raise CheckpointError(f"{file} is not version {VERSION} of a checkpoint of LocalSteps", path=str(file))

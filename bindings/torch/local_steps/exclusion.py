@@ -1,0 +1,81 @@
+"""Leaves to each rank what DDP leaves to it: tensors that DDP ignores, and those outside of the part that it wraps."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import Any
+
+import torch.distributed as dist
+from kvstore.bindings.torch.local_steps.wrappers import wrappers_of
+from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors
+from torch import Tensor, nn
+
+log = logging.getLogger("kvstore")
+
+
+def parameters_of(model: Source, exclude: Exclude) -> tuple[Parameters, list[Any]]:
+    """Return the model's tensors and its DDP wrappers. An empty `exclude` shares the tensors outside of DDP."""
+    is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
+    items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
+    parameters = Parameters(model, items)
+    ddps = wrappers_of(parameters)
+    outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
+    if names := _shared_names(parameters, outside):
+        _warn(
+            names, "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
+            "exclude=() to share them between the ranks",
+        )  # fmt: skip
+    ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
+    if names or ignored:
+        parameters = Parameters(parameters.source, [*items, *outside, *ignored])
+    return parameters, ddps
+
+
+def warn_of_late_wrapper(parameters: Parameters) -> None:
+    """Call it when DDP has wrapped the model after `LocalSteps` was created."""
+    ddps = wrappers_of(parameters)
+    if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
+        _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
+
+
+def _warn(names: list[str], consequence: str) -> None:
+    if dist.get_rank() == 0:
+        log.warning("DDP does not cover %d tensors of the model, such as %r, %s", len(names), names[0], consequence)
+
+
+def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -> list[str]:
+    """Return the names of the tensors in these parts of the model that are not excluded."""
+    wanted = {id(tensor) for part in parts for _, tensor in named_tensors(part)}
+    return [name for name, tensor in (parameters.tensors | parameters.frozen).items() if id(tensor) in wanted]
+
+
+def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
+    """Return the parameters and buffers that these wrappers were told to ignore."""
+    return [
+        tensor
+        for ddp in ddps
+        for name, tensor in named_tensors(ddp.module)
+        # DDP lists the parameters with a delayed all-reduce too.
+        if name in ddp.parameters_to_ignore and not any(tensor is late for late in ddp._delay_all_reduce_params)
+    ]
+
+
+def _outside_of(ddps: Iterable[Any], source: Source) -> list[nn.Module | Tensor]:
+    """Return the largest submodules, and the single tensors, of `source` that none of the wrappers contains."""
+    covered = {id(tensor) for ddp in ddps for _, tensor in named_tensors(ddp.module)}
+
+    def search(module: nn.Module) -> list[nn.Module | Tensor]:
+        tensors = {id(tensor) for _, tensor in named_tensors(module)}
+        if tensors <= covered:
+            return []
+        if tensors.isdisjoint(covered):
+            return [module]
+        own = [t for t in (*module.parameters(recurse=False), *module.buffers(recurse=False)) if id(t) not in covered]
+        return [*own, *(part for child in module.children() for part in search(child))]
+
+    if not covered:
+        return []
+    if isinstance(source, nn.Module):
+        return search(source)
+    return [tensor for _, tensor in named_tensors(source) if id(tensor) not in covered]
