@@ -69,14 +69,6 @@ class KVStore(BaseStore):
             self._checkpoints = Checkpoints(lambda path: store.save(path))
         return self._checkpoints
 
-    @property
-    def _user_state(self) -> UserState:  # TEMPORARY
-        return self.checkpoints.user_state
-
-    @_user_state.setter
-    def _user_state(self, state: UserState) -> None:  # TEMPORARY
-        self.checkpoints.user_state = state
-
     def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by those of the checkpoint."""
 

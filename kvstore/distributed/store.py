@@ -460,6 +460,3 @@ class DistStore(KVStore):
         if old := self._keys.get(key):  # a broadcast defines it anew, and the counting goes on
             new.succeed(old)
         return new
-
-    def _state(self) -> Any:  # TEMPORARY
-        return type("", (), {"save_apart": staticmethod(self._checkpoints.save_servers)})

@@ -45,10 +45,6 @@ class RegisteredState:
         if replicated:  # no server holds the weights then
             self.add(NamedTensors(lambda: parameters.tensors, parameters.frozen))
 
-    @property
-    def holders(self) -> list[Any]:  # TEMPORARY
-        return self.objects
-
     def add(self, *objects: Any) -> None:
         """Register them, and load their state if a checkpoint was read. Of the trained module, only buffers count.
 
