@@ -16,7 +16,6 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import feedback_enabled, make_codec
-from kvstore.local_steps.settings import sync_interval as sync_interval  # TEMPORARY
 from kvstore.local_steps.spectral import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
 from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec

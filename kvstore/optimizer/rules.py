@@ -10,7 +10,7 @@ clip(rescale_grad * grad, -clip_gradient, clip_gradient) and w the value.
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 from msgspec import Meta
@@ -21,7 +21,6 @@ from kvstore.terms import Key
 P = TypeVar("P", bound=OptimizerParams)
 Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 Epsilon: TypeAlias = Annotated[float, Meta(ge=1e-37)]  # anything smaller is 0 in float32, and 0 / 0 would follow
-Merge: TypeAlias = Literal["spectral", "mean"]  # TEMPORARY: import it from kvstore.local_steps.outer
 
 
 class Rates(NamedTuple):
