@@ -104,6 +104,16 @@ _GPUS = click.option(
     "--gpus-per-worker", type=click.IntRange(0), default=0, metavar="N",
     help="Give each worker N GPUs of its own, numbered from cuda:0.  [default: all GPUs are visible]",
 )  # fmt: skip
+_SSH = together(
+    click.option(
+        "-H", "--hosts", multiple=True, metavar="[USER@]HOST[:SLOTS],...",
+        help="Start the workers on these hosts, over ssh; localhost needs no ssh.",
+    ),
+    click.option("--hostfile", metavar="FILE", help="Read the hosts from FILE, one per line: HOST [slots=N]."),
+    click.option("--ssh-command", metavar="COMMAND", help="ssh and its options, such as 'ssh -p 2222'."),
+    click.option("--remote-python", metavar="PATH", help="Python with gradkv on the hosts.  [default: this path]"),
+    click.option("--remote-dir", metavar="DIR", help="Working directory on the hosts.  [default: the current one]"),
+)  # fmt: skip
 
 
 @click.group(cls=Commands, invoke_without_command=True, context_settings=SETTINGS)
@@ -178,7 +188,10 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 
 
 @cli.command(context_settings=BEFORE_COMMAND)
-@click.option("-n", "--workers", type=int, required=True, help="Number of workers that run COMMAND.")
+@click.option(
+    "-n", "--workers", type=int, help="Number of workers that run COMMAND. With hosts, the default is all slots."
+)
+@_SSH
 @_renamed(
     "--remote-workers", "--elsewhere", metavar="N",
     help="Number of these workers that join from other machines, with the printed command [KVSTORE_REMOTE_WORKERS].",
@@ -189,8 +202,8 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option(
     "--host", metavar="HOST[:PORT]",
     help="Address at which others reach this machine. With remote workers it may be that of a router, a cloud or a "
-    "container's host, with the port that is mapped to --port.  [default: 127.0.0.1; with remote workers, the address "
-    "of the default route]",
+    "container's host, with the port that is mapped to --port. With --hosts, traffic then bypasses ssh.  [default: "
+    "127.0.0.1; with --remote-workers, the address of the default route]",
 )  # fmt: skip
 @click.option(
     "--port", type=PORT, default=0, metavar="PORT",
@@ -199,7 +212,9 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option("--interface", metavar="NAME", help="Network interface to use [DMLC_INTERFACE].")
 @_TUNING
 @IMPORTS
-@click.option("--env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for every role; repeatable.")
+@click.option(
+    "-x", "--env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for every role; repeatable."
+)
 @click.option("--worker-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for workers only.")
 @click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for servers only.")
 @click.option(
@@ -236,16 +251,17 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option("--no-prefix", is_flag=True, help="Do not prefix output lines with the process name.")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="COMMAND...")
 def launch(**options: Any) -> int:
-    """Run a whole job on this machine.
+    """Run a whole job, on this machine or over ssh.
 
     Starts a scheduler, servers, and workers that run COMMAND:
 
     \b
     gradkv launch -n 4 -s 2 -- python train.py
+    gradkv launch -H localhost:2,b:2 -- python train.py
 
     Exits with the code of the first process that failed, and leaves nothing running. With --min-workers or
-    --max-restarts, and in a gossip job, training continues without failed workers. The failure of a remote worker
-    counts only if it makes a local process fail, or if no worker succeeds.
+    --max-restarts, and in a gossip job, training continues without failed workers. The failure of a worker from
+    `gradkv join` counts only if it makes a local process fail, or if no worker succeeds.
     """
     from kvstore.server.launch.launch import launch as run
 
@@ -279,9 +295,8 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     gradkv join - -- python train.py < token.txt
     """
     from kvstore.server.launch.address import split_address
-    from kvstore.server.launch.plan import SET_BY_LAUNCHER
+    from kvstore.server.launch.plan import joined_environment
     from kvstore.server.launch.token import read_token
-    from kvstore.server.process import MALLOC_ENVIRONMENT
 
     if command and command[0].partition("=")[0] in ("--address", "--proxy", "--gpus-per-worker"):
         raise ConfigError(
@@ -298,9 +313,8 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
         os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
                   {**os.environ, TOKEN: token})  # fmt: skip
     host, port = split_address(address, "--address") if address else (None, 0)
-    job |= environment_of(root_uri=host, root_port=port or None, gateway=True, proxy=proxy)
-    inherited = {name: value for name, value in os.environ.items() if name not in (*SET_BY_LAUNCHER, TOKEN)}
-    environment = {**MALLOC_ENVIRONMENT, **inherited, "DMLC_ROLE": "worker", **job}
+    job |= environment_of(root_uri=host, root_port=port or None, proxy=proxy)
+    environment = joined_environment(job, os.environ)
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)
     from kvstore.server.launch.gpus import find_gpus

@@ -8,6 +8,7 @@ changed, so a lost one does no harm. `Guests` decides and is pure; `Reception` h
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -112,6 +113,12 @@ class Guests:
             self._closed.add(guest.rank)
         guest.rank, guest.orders = None, structs.replace(guest.orders, code=0)
 
+    def give_up(self, rank: int) -> None:
+        """Free a rank at once, because its guest is known to have died."""
+        for guest in self.by_node.values():
+            if guest.orders.rank == rank:
+                guest.rank, guest.orders, guest.silence = None, Orders(code=1), math.inf
+
     def halt(self, **fields: object) -> None:
         """Start no more workers, and change these fields of everybody's `Orders`."""
         self._plan = None
@@ -131,7 +138,7 @@ class Guests:
         if message.leaves:
             del self.by_node[node]
         elif guest.rank is None and guest.orders.code is None and self._plan is not None:
-            self._place(guest, self._plan)
+            self._place(guest, self._plan, message)
             if guest.rank is not None:
                 self._news.append(f"{guest} has joined; {round_trip_text(message.round_trip)}")
         if message.code is None or not guest.ended < message.run == guest.orders.run:
@@ -147,10 +154,11 @@ class Guests:
                 self._news.append(f"{guest} has not responded for {SILENT:g} s: its link or its machine is down")
             guest.was_cut_off |= guest.silence > self._dead_after / 2
 
-    def _place(self, guest: Guest, plan: Plan) -> None:
+    def _place(self, guest: Guest, plan: Plan, asked: Attend) -> None:
         """Give a guest a free rank, or else that of a silent one. A gossip job takes any number of workers."""
         holders = {other.rank: other for other in self.by_node.values()}
         ranks = range(plan.workers - plan.elsewhere, plan.workers + plan.gossip * len(self.by_node))
+        ranks = ranks if asked.rank is None else range(asked.rank, min(asked.rank + 1, plan.workers))
         free = [rank for rank in ranks if rank not in holders and (plan.gossip or rank not in self._closed)]
         free = free or [rank for rank in ranks if rank in holders and holders[rank].silence > self._dead_after]
         guest.orders = Orders(text=NO_PLACE.format(self._dead_after))
@@ -159,7 +167,8 @@ class Guests:
                 silent.rank, silent.orders = None, guest.orders
             taken = [g.local_rank for g in self.by_node.values() if g.rank is not None and g.machine == guest.machine]
             taken += range(plan.workers - plan.elsewhere) if guest.machine == self._machine else []
-            guest.rank, guest.local_rank = free[0], free_local_rank(taken)
+            guest.rank = free[0]
+            guest.local_rank = free_local_rank(taken) if asked.local_rank is None else asked.local_rank
             self.start(guest)
 
 

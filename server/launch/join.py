@@ -113,6 +113,7 @@ class _Join:
         message = Attend(
             run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
             round_trip=self.transport.link(LAUNCHER).round_trip, interrupted=self.interrupted,
+            rank=self.config.worker_id, local_rank=self.config.local_rank,
         )  # fmt: skip
         self.transport.send(LAUNCHER, self.wire.encode(message))
 

@@ -7,8 +7,9 @@ import secrets
 import shutil
 import signal
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,8 @@ from kvstore.server.launch import supervisor
 from kvstore.server.launch.address import PublicAddress, is_unspecified, local_address, split_address
 from kvstore.server.launch.gpus import Gpus, find_gpus
 from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
+from kvstore.server.launch.ssh.options import placement_of, ssh_workers, tunnels
+from kvstore.server.launch.ssh.workers import SshWorkers
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.process import STOPPED
 from kvstore.server.tables import remark
@@ -44,6 +47,11 @@ NO_CHECKPOINTS = (
 
 def launch(options: Mapping[str, Any]) -> int:
     """Run the job that the command's options describe; return its exit code. Raises ConfigError, CheckpointError."""
+    if placement := placement_of(options):
+        options = {**options, "workers": placement.workers, "remote_workers": len(placement.remote)}
+        if placement.unused:
+            _say(f"-n {placement.workers} leaves no worker for {', '.join(placement.unused)}")
+    slots = placement.remote if placement else ()
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
     dropped = set(SET_BY_LAUNCHER)
     if ENVIRONMENT["job"] not in os.environ:
@@ -61,10 +69,11 @@ def launch(options: Mapping[str, Any]) -> int:
     if remote and not environment.get(ENVIRONMENT["timeout"]) and 2 * config.dead_after > config.timeout:
         config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
+    where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
     plan = plan_of(
         config, env, command=options["command"], workers=options["workers"], gossip=options["gossip"], elsewhere=remote,
         servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],
-        **_addresses(options["host"], options["port"], config),
+        **where,
         worker_env=variables(options["worker_env"], os.environ),
         server_env=variables(options["server_env"], os.environ), prefixed=not options["no_prefix"],
     )  # fmt: skip
@@ -75,20 +84,34 @@ def launch(options: Mapping[str, Any]) -> int:
     plan = replace(plan, gpus=gpus, grace=plan.grace if options["grace"] is None else options["grace"])
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
+    run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
     if plan.restarts and not (plan.snapshots or plan.gossip):
         if here:
-            return _with_temporary_checkpoints(plan)
+            return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
-    code = supervisor.supervise(plan)
+    code = run(plan)
     if code and plan.snapshots:
         found, directory = _latest_round(plan.snapshots), plan.snapshots
         _say(f"--resume {directory} resumes from round {found}" if found else f"{directory} has no checkpoint yet")
     return code
 
 
-def _addresses(given: str | None, port: int, config: Config) -> dict[str, Any]:
+def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int:
+    if make_ssh is None:
+        return supervisor.supervise(plan)
+    ssh, code = make_ssh(plan), 1
+    try:
+        code = supervisor.supervise(plan, ssh=ssh)
+    finally:
+        code = ssh.close(code)
+    return code
+
+
+def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:
     """Return the fields of `Plan` that follow from `--host` and `--port`."""
     host, dialed = split_address(given, "--host") if given else ("", 0)
+    if is_tunneled:
+        return {"public": PublicAddress(listen_port=port or dialed)}
     if not config.remote_workers:
         if port and dialed not in (0, port):
             raise ConfigError(f"--host {given} and --port {port} differ: a mapped port needs --remote-workers")
@@ -124,11 +147,11 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")
 
 
-def _with_temporary_checkpoints(plan: Plan) -> int:
+def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
     """Run a job that has restarts but no checkpoint directory. Its checkpoints are kept only if it fails."""
     directory, code = tempfile.mkdtemp(prefix="kvstore-checkpoints-"), 1
     try:
-        code = supervisor.supervise(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}))
+        code = run(replace(plan, env={**plan.env, **environment_of(snapshot_dir=directory)}))
     finally:
         if code not in (0, STOPPED + signal.SIGINT) and (found := _latest_round(directory)):
             _say(f"--resume {directory} resumes from round {found}")

@@ -179,7 +179,7 @@ class Plan:
             job |= {HANDED_OVER: self.page.text} if self.page else environment_of(dashboard="off")
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
-            defaults.update(self._threads())
+            defaults.update(thread_limits(self._here))
         if self.elsewhere:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
         given = {**defaults, **passed_on, **self.env, **extra}
@@ -213,15 +213,10 @@ class Plan:
 
     def remark(self, inherited: Mapping[str, str]) -> str:
         """Return what users should know about the workers' environment; '' if it is as they set it."""
-        name, chosen = THREADS[0], self._threads()
+        name, chosen = THREADS[0], thread_limits(self._here)
         if name not in chosen or name in {**inherited, **self.env, **self.worker_env}:
             return ""
         return f"each worker uses {counted(int(chosen[name]), 'thread')}; set {name} to change this"
-
-    def _threads(self) -> dict[str, str]:
-        """Return the variables that give each worker its share of the cores. A single worker may use all."""
-        share = max(_cores() // max(self._here, 1), 1)
-        return dict.fromkeys(THREADS, str(share)) if self._here > 1 else {}
 
     @property
     def _here(self) -> int:
@@ -241,6 +236,17 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
         start_timeout=max(START, config.join_timeout or 0.0),
         notice=silence_limit(config) + 2 * config.heartbeat, **fields,
     )  # fmt: skip
+
+
+def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a remote worker. `job`: the variables from the token."""
+    passed_on = {name: value for name, value in inherited.items() if name not in (*SET_BY_LAUNCHER, "KVSTORE_TOKEN")}
+    return {**MALLOC_ENVIRONMENT, **passed_on, **environment_of(role=Role.WORKER, gateway=True), **job}
+
+
+def thread_limits(workers: int) -> dict[str, str]:
+    """Return the variables that give each worker on this machine its share of the cores. A single one may use all."""
+    return dict.fromkeys(THREADS, str(max(_cores() // workers, 1))) if workers > 1 else {}
 
 
 def _cores() -> int:

@@ -106,6 +106,7 @@ class Supervision:
     replaced: when workers were replaced.
     guests: how many workers are known to run on other machines.
     finished: the ranks of remote workers that took part and exited with code 0.
+    guests_ended: the launcher started all remote workers itself, and none is left.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
     lost_workers: the host of each worker that the scheduler had given up while the job ran, by rank.
@@ -126,6 +127,7 @@ class Supervision:
     replaced: list[float] = field(default_factory=list)
     guests: int = 0
     finished: set[int] = field(default_factory=set)
+    guests_ended: bool = False
     outcome: dict[int, str] | None = None
     lost_servers: list[Process] = field(default_factory=list)
     lost_workers: dict[int, str] = field(default_factory=dict)
@@ -360,10 +362,10 @@ class Supervision:
         """Whether a replacement worker can still join this job."""
         return self.phase is Phase.RUNNING and not self.lost_servers and self.outcome is None
 
-    def failed(self, text: str, now: float) -> list[Action]:
+    def failed(self, text: str, now: float, code: int = 1) -> list[Action]:
         """End the job because the launcher itself cannot continue."""
         if not self.verdict:
-            self._stop(text, 1, now, self.plan.grace)
+            self._stop(text, code, now, self.plan.grace)
         return self.tick(now)
 
     def tick(self, now: float) -> list[Action]:
@@ -403,8 +405,9 @@ class Supervision:
 
     @property
     def _all_finished(self) -> bool:
-        """Whether all remote workers of a job with servers have finished, and no worker runs."""
-        return 0 < self.plan.elsewhere == len(self.finished) and not (self.plan.gossip or self.workers or self.guests)
+        """Whether no worker runs, and no remote one is expected. A gossip job takes any number from `join`."""
+        are_done = self.guests_ended or (0 < self.plan.elsewhere == len(self.finished) and not self.plan.gossip)
+        return are_done and not (self.workers or self.guests)
 
     def _others_train(self) -> bool:
         return bool(self.workers or self.plan.elsewhere)

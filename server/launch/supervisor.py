@@ -23,6 +23,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -43,6 +44,9 @@ from kvstore.server.process import caught_signals
 from kvstore.server.scheduler.process import State
 from kvstore.server.tables import remark
 from kvstore.terms import Failure, Role
+
+if TYPE_CHECKING:
+    from kvstore.server.launch.ssh.workers import SshWorkers
 
 TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
@@ -66,6 +70,7 @@ def supervise(
     err: int = 2,
     connect: Callable[[str, str], SchedulerLink] | None = None,
     adapter: Connection | None = None,
+    ssh: SshWorkers | None = None,
 ) -> int:
     """Run the plan's job to its end; when this returns or raises, no process of the job is left.
 
@@ -75,6 +80,7 @@ def supervise(
         out, err: file descriptors that take the processes' output and the supervisor's own messages.
         connect: opens a link to the scheduler, given its endpoint and the job id; by default with the job's settings.
         adapter: the connection to `Supervised`, for a plan with a `share`.
+        ssh: starts the remote workers, which otherwise people do. The caller closes it.
 
     Returns:
         0, or the exit code of the first process that failed (128 + n for signal n), or 128 + n if signal n stopped
@@ -99,7 +105,7 @@ def supervise(
         supervision, caught = Supervision(plan, plan.restarts), stack.enter_context(caught_signals())
         try:
             while True:
-                _Launch(supervision, *sinks, connect, caught, gateway, adapter).run(endpoint)
+                _Launch(supervision, *sinks, connect, caught, gateway, adapter, ssh).run(endpoint)
                 if not supervision.again:
                     stopped = supervision.exit_code, ENDS + supervision.verdict
                     farewell = stopped if supervision.cut_short else (0, "")
@@ -144,6 +150,7 @@ class _Launch:
         signals: list[int],
         gateway: Gateway | None,
         adapter: Connection | None,
+        ssh: SshWorkers | None,
     ) -> None:
         self.plan, self.supervision, self.signals = supervision.plan, supervision, signals
         self.out, self.err, self.connect, self.gateway = out, err, connect, gateway
@@ -156,6 +163,9 @@ class _Launch:
         self.wants_torchrun = self.told_verdict = False
         self.streams: dict[int, tuple[Lines, Sink]] = {}
         self.selector = selectors.DefaultSelector()
+        self.ssh = ssh
+        if ssh is not None:
+            self.selector.register(ssh, selectors.EVENT_READ, ssh.copy_output)
         for sink in (out, err):
             sink.interrupted = lambda: bool(self.signals) or self.supervision.interrupted
         self.adapter, self.parent = adapter, os.getppid()
@@ -227,7 +237,9 @@ class _Launch:
         self._say(f"{self.plan.summary}; scheduler at {self.plan.host}:{port}")
         if self.reception and self.supervision.phase is Phase.STARTING:
             self.reception.guests.open(self.plan)
-            if self.reception.guests.running < self.plan.elsewhere:
+            if self.ssh is not None:
+                self.ssh.open(self.plan, self.out, self.err)
+            elif self.reception.guests.running < self.plan.elsewhere:
                 self._say(self.plan.invitation(os.environ))
         self._start_others(endpoint)
 
@@ -316,6 +328,8 @@ class _Launch:
             self._act(map(Say, self.reception.guests.take_news()))
             for guest, told in reports:
                 self._ended_elsewhere(self.reception.guests, guest, told, now)
+            if self.ssh is not None:
+                self._act(self.ssh.look(self.supervision, self.reception.guests, now))
             self.supervision.guests = self.reception.guests.running
         self._act(self.supervision.tick(now))
 
@@ -365,6 +379,8 @@ class _Launch:
         may_start_again = state == State.LEFT and not told.code and self.supervision.restarts
         if not may_start_again and not self.supervision.cut_short:
             guests.dismiss(guest, vacant=not took_part or (self.plan.outlasts and state != State.LEFT))
+            if self.ssh is not None:
+                self._act(self.ssh.dismissed(self.supervision, process.rank, told.code or 0, state, now))
 
     def _suspended(self) -> list[Process]:
         return [process for process in self.supervision.alive if _is_stopped(self.children[process])]

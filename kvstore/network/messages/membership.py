@@ -145,7 +145,7 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
 class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
     """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
     once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds.
-    `interrupted`: a signal is stopping the sender."""
+    `interrupted`: a signal is stopping the sender. `rank`, `local_rank`: assigned by a launcher that started it."""
 
     run: Count = 0
     code: int | None = None
@@ -153,6 +153,8 @@ class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
     machine: str = ""
     round_trip: float = 0.0
     interrupted: bool = False
+    rank: Rank | None = None
+    local_rank: Count | None = None
 
 
 class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):

@@ -1,0 +1,1 @@
+"""Starts the remote workers of a job over ssh: `gradkv launch -H`."""

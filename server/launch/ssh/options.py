@@ -1,0 +1,81 @@
+"""Turns the ssh options of `gradkv launch` into a placement and `SshWorkers`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from kvstore.config import ENVIRONMENT, Config, environment_of
+from kvstore.errors import ConfigError
+from kvstore.machines.member import silence_limit
+from kvstore.network.addresses import is_loopback
+from kvstore.server.launch.address import split_address
+from kvstore.server.launch.plan import JOIN_TIMEOUT, Plan, variables
+from kvstore.server.launch.ssh.hosts import Placement, Slot, parse_hosts, place, read_hostfile
+from kvstore.server.launch.ssh.login import Login
+from kvstore.server.launch.ssh.workers import SshWorkers
+
+_FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "PYTHONPATH")
+"""Variables that the hosts get without `--env`, besides the job's settings in the token."""
+
+
+def placement_of(options: Mapping[str, Any]) -> Placement | None:
+    """Return where the workers run; None if no hosts are given. Raises ConfigError: the options do not fit."""
+    hosts, hostfile = options["hosts"], options["hostfile"]
+    if not hosts and hostfile is None:
+        for name in ("ssh_command", "remote_python", "remote_dir"):
+            if options[name] is not None:
+                raise ConfigError(f"--{name.replace('_', '-')} needs --hosts or --hostfile")
+        if options["workers"] is None:
+            raise ConfigError("give the number of workers with -n, or their machines with --hosts or --hostfile")
+        return None
+    if hosts and hostfile is not None:
+        raise ConfigError("give either --hosts or --hostfile, not both")
+    if options["remote_workers"] is not None:
+        raise ConfigError(
+            "--remote-workers is for `gradkv join`; omit it, since the hosts say which workers are remote"
+        )
+    if not hosts:
+        return place(read_hostfile(hostfile), options["workers"])
+    if len(hosts) == 1 and os.path.isfile(hosts[0]):  # noqa: PTH113 (Path raises if a long list is too long a name)
+        return place(read_hostfile(hosts[0]), options["workers"])  # as in MXNet's launch.py
+    return place(parse_hosts(",".join(hosts)), options["workers"])
+
+
+def tunnels(options: Mapping[str, Any]) -> bool:
+    """Return whether the job's traffic goes through ssh. That of gossip workers cannot: they connect to each other."""
+    return is_loopback(split_address(options["host"], "--host")[0]) if options["host"] else not options["gossip"]
+
+
+def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Config, plan: Plan) -> SshWorkers:
+    """Return the remote workers, not yet started. Raises ConfigError: there is no ssh."""
+    forwarded = {name: os.environ[name] for name in _FORWARDED if name in os.environ}
+    forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
+    forwarded |= plan.worker_env
+    login = Login(
+        ssh=_ssh_command(options["ssh_command"] or "ssh"), python=options["remote_python"] or sys.executable,
+        directory=options["remote_dir"] or _working_directory(), python_path=forwarded.get("PYTHONPATH", ""),
+        forwards=tunnels(options), silence_limit=silence_limit(config),
+    )  # fmt: skip
+    return SshWorkers(slots, login, forwarded, config.timeout, config.join_timeout or float(JOIN_TIMEOUT))
+
+
+def _ssh_command(text: str) -> tuple[str, ...]:
+    try:
+        words = tuple(shlex.split(text))
+    except ValueError as error:
+        raise ConfigError(f"--ssh-command {text!r}: {error}") from error
+    if not words or shutil.which(words[0]) is None:
+        raise ConfigError(f"cannot run {text!r}: install OpenSSH's client, or give its path with --ssh-command")
+    return words
+
+
+def _working_directory() -> str:
+    """Return the path as the user's shell shows it. Symbolic links may lead elsewhere on another machine."""
+    shown = Path(os.environ.get("PWD", ""))
+    return str(shown if shown.is_absolute() and shown.resolve() == Path.cwd() else Path.cwd())
