@@ -17,8 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.config import ENVIRONMENT, REQUIRED, Config, environment_of, read_config
-from kvstore.launchers.place import SHARED, Adapter, Job, scheduler_address
-from kvstore.launchers.place import start_timeout as start_timeout  # TEMPORARY
+from kvstore.launchers.place import SHARED, Adapter, Job, scheduler_address, start_timeout
 from kvstore.launchers.process_group import ProcessGroup, introduce, rank_and_size
 from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.slurm import Slurm
