@@ -7,6 +7,7 @@ that between the tensors. Global hooks take them before and after the step of an
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 import weakref
@@ -19,6 +20,7 @@ import torch
 from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.weak import WeakTensorKeyDictionary
 
 log = logging.getLogger("kvstore")
 
@@ -29,7 +31,9 @@ BLOCK = 256
 RECURRING = 20
 """An edit of the whole model that repeats within this many steps is part of the optimizer, as Lookahead's is."""
 
+_EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _WATCHING: set[weakref.ref[Edits]] = set()
+_RENORMALIZED: Any = WeakTensorKeyDictionary()
 
 
 @dataclass
@@ -57,7 +61,8 @@ class Edits:
 
     Small edits, such as clamping or applying a mask after each step, are part of training. An edit is an external
     update if it is twice as large as the tensor's movement over a window of steps. An edit of most tensors at once,
-    such as a rollback, only has to be twice as large as one step in one of them.
+    such as a rollback, only has to be twice as large as one step in one of them. An embedding with `max_norm`
+    edits its table in each forward pass, so that table counts only along with most other tensors.
     """
 
     def __init__(self, parameters: Parameters, resumed: bool = False, enabled: bool = True) -> None:
@@ -114,14 +119,14 @@ class Edits:
         edited = {name: size for name, size in zip(found, sizes, strict=True) if size}
         for name, current in found.items():
             self._tracks[name].fingerprint = current
-        updates = self._undone_if_resumed(self._large(edited, len(found)) if edited else [], found)
+        tables = _renormalized({name: tensors[name] for name in edited})
+        others = {name: size for name, size in edited.items() if name not in tables}
+        large = self._large(others, len(found) - len(tables)) if others else []
+        updates = self._undone_if_resumed(large + tables if 2 * len(large) > len(found) - len(tables) else large, found)
         self._updates |= dict.fromkeys(updates)
         if updates and self._on_update is not None:
             self._on_update({name: as_stored(tensors[name]) for name in updates})
         return updates
-
-    look = detect  # TEMPORARY
-    strangers = property(lambda self: self.untracked)  # TEMPORARY
 
     def fingerprints(self) -> dict[str, Tensor]:
         """Return the fingerprints of the known values."""
@@ -207,11 +212,13 @@ class FrozenEdits:
         kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
         sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
         values = norms([self._known[name] for name in kept])
-        changed = set(self._known) - set(kept)
+        changed = set[str]()
         for name, size, value in zip(kept, sizes, values, strict=True):
             # Merging an adapter and unmerging it again rounds twice.
             if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
                 changed.add(name)
+        changed.difference_update(_renormalized({name: tensors[name] for name in changed}))
+        changed.update(self._known.keys() - kept)
         new, self._changed = changed - self._changed, changed
         return {name: tensor for name, tensor in tensors.items() if name in new}
 
@@ -227,11 +234,11 @@ class FrozenEdits:
         }
 
 
-def check_switch(detect_edits: object) -> bool:
-    """Return a binding's `detect_edits`. Raise ParameterError unless it is a bool."""
-    if not isinstance(detect_edits, bool):
-        raise refused("detect_edits", repr(detect_edits), "True or False")
-    return detect_edits
+def check_switch(value: object, name: str = "detect_edits") -> bool:
+    """Return the value of a binding's argument. Raise ParameterError unless it is a bool."""
+    if not isinstance(value, bool):
+        raise refused(name, repr(value), "True or False")
+    return value
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
@@ -253,6 +260,18 @@ def norms(tensors: Sequence[Tensor]) -> list[float]:
         return []
     sizes: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
     return sizes
+
+
+def _renormalized(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the weights of embeddings with `max_norm`.
+
+    A binding may know only parameters, so their modules are searched among all objects: once for an edited matrix.
+    """
+    if unknown := [tensor for tensor in tensors.values() if tensor.dim() == 2 and tensor not in _RENORMALIZED]:
+        layers = (thing for thing in gc.get_objects() if issubclass(type(thing), _EMBEDDINGS))
+        weights = {id(getattr(layer, "weight", None)) for layer in layers if getattr(layer, "max_norm", None)}
+        _RENORMALIZED.update((tensor, id(tensor) in weights) for tensor in unknown)
+    return [name for name, tensor in tensors.items() if _RENORMALIZED.get(tensor)]
 
 
 def _comparable(first: Tensor, second: Tensor) -> bool:

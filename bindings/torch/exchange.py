@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -9,15 +10,17 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any
-from weakref import WeakMethod
+from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
 from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
-from kvstore.bindings.torch.store import BindingKeys, skips_step
-from kvstore.errors import ConfigError, NonFiniteError
+from kvstore.bindings.torch.store import FLAGS, BindingKeys, skips_step
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
 from kvstore.machines.handle import Handle, without_frames
 from kvstore.machines.interrupts import held
+from kvstore.store import KVStore
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
@@ -26,6 +29,11 @@ _HOOKS: Any = WeakTensorKeyDictionary()
 
 FUSED = 65_536
 """Small gradients wait until they have this many elements together, because each call of the store takes time."""
+DEVICE_CALLS = 4
+"""On a device each call waits for it, so gradients are sent in at most this many calls per step, and a last one."""
+
+_AWAITED: WeakKeyDictionary[KVStore, dict[int, GradientExchange]] = WeakKeyDictionary()
+"""The exchanges that the running backward pass has yet to wait for, by the number of their binding."""
 
 
 @dataclass(frozen=True)
@@ -52,8 +60,9 @@ class GradientExchange:
 
     A step begins with the first gradient after `restart`. A parameter's gradient is ready when the step's last
     backward pass has added to it. It is then sent at once (small ones in batches), with priority for the front
-    layers. Only the last gradients are held back until `finish`, which sends them and waits for all means. Before that
-    no other worker can complete the step, so this one can still abandon it, after Ctrl-C for example.
+    layers. At its end, that pass sends the rest and waits for all means, as under DDP. If there was no such pass,
+    `finish` does. The step's `FLAGS` are sent last: which parameters this rank has used, and those of `Replicas`.
+    Before that no other worker can complete the step, so this one can still abandon it, after Ctrl-C for example.
 
     Autograd calls `_accumulated` in one thread per device. `_lock` guards all mutable state. A hook releases it before
     its gradients are encoded, so that the threads of other devices can go on meanwhile.
@@ -62,15 +71,22 @@ class GradientExchange:
     """
 
     def __init__(
-        self, parameters: Parameters, keys: BindingKeys, sparse: SparseGradients, timing: Timing, scaler: Any
+        self,
+        parameters: Parameters,
+        keys: BindingKeys,
+        sparse: SparseGradients,
+        replicas: Replicas,
+        timing: Timing,
+        scaler: Any,
     ) -> None:
         """`scaler`: a torch.amp.GradScaler; gradients are then sent unscaled."""
         self._parameters = parameters
         self._keys = keys
         self._sparse = sparse
+        self._replicas = replicas
         self._timing = timing
         self._graph_task = -1
-        """The backward pass at whose end `finish` is queued."""
+        """The backward pass at whose end `_backward_ended` is queued."""
         self._scaler = scaler
         self._scale = 1.0
         self._lock = threading.RLock()
@@ -80,8 +96,15 @@ class GradientExchange:
         self._sent: dict[str, tuple[Tensor, Handle | None]] = {}
         """Gradients that were handed over; None until the store has returned their handle."""
         self._versions: dict[str, tuple[Tensor, int]] = {}  # for `_check_unchanged`
-        self._begun = self._finished = False
+        self._unused: set[str] = set()
+        """Parameters without a gradient: on this rank, and once the step is finished, on all."""
+        self._begun = self._awaited = self._finished = False
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
+        on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
+        self._fused = max(FUSED, on_devices // DEVICE_CALLS)
+        if keys.store.num_workers > 1:
+            keys.define_flags(Replicas.FLAGS + len(parameters.tensors))
+            self._priority[FLAGS] = 0
         accumulated = WeakMethod(self._accumulated)  # the parameters may outlive this exchange
         self._hooks: dict[str, Any] = {}
         for name, tensor in parameters.tensors.items():
@@ -101,7 +124,7 @@ class GradientExchange:
         return self.under_way and not self._keys.failed and not self._unsent()
 
     def finish(self) -> None:
-        """Send what was not sent, zeros where there is no gradient, and wait until all gradients are means.
+        """Wait until all gradients are means. Those of parameters that no rank has used are None.
 
         Raises:
             KVStoreError: the store failed, as when a worker is lost or late; it has stopped writing to the gradients.
@@ -111,67 +134,88 @@ class GradientExchange:
         """
         with held(), self._lock:
             if self._finished:
-                return
-            self._check_hooks()
-            self._check_unchanged()
-            self._parameters.check_frozen()
-            for name in [name for name, (_, handle) in self._sent.items() if handle is None]:
-                self._ready[name], _ = self._sent.pop(name)  # Ctrl-C came between `_take` and `_send`
-            for name in self._parameters.tensors:
-                if name not in self._sent and name not in self._ready:
-                    self._make_ready(name)
-            self._send(self._take())
-            errors = self._wait()
-            fatal = [error for error in errors if not skips_step(error)]
-            store = self._keys.store
-            if errors:
-                if store.num_workers == 1 or not fatal:  # all ranks are at the same step, so there may be a next one
+                if all(self._parameters.tensors[name].grad is None for name in self._unused):
+                    return
+                self._forget()  # the program has assigned further gradients since backward
+            self._send_rest()
+            if errors := self._wait():
+                fatal = [error for error in errors if not skips_step(error)]
+                if self._keys.store.num_workers == 1 or not fatal:  # all ranks are at the same step, and may continue
                     self._forget()
                 raise _explained([*fatal, *errors][0])
-            self._finished = True
-            factor = self._scale if store.average else self._scale / store.num_workers
-            for name, (gradient, handle) in self._sent.items():
-                if name in self._parameters.sparse and handle is not None:
-                    gradient = self._sparse.summed(name, gradient, *handle.wait())
-                if factor != 1:
-                    scale(gradient, factor)
-                self._parameters.tensors[name].grad = gradient  # zero_grad of the module may have taken it away
-            self._parameters.release_frozen()
+            self._conclude()
 
     def restart(self) -> None:
         """Let the next gradient begin a new step.
 
-        A step that was begun but not finished is void: the others leave it out too, and all models stay alike.
+        A step that was begun but not finished is aborted on all ranks, so that their models stay identical.
         """
         with held(), self._lock:
             if self.under_way and not self._keys.failed:  # the other ranks wait for it
                 self._ready.clear()
                 if unsent := self._unsent():
                     handle = self._keys.leave_out(unsent, "computed gradients, but did not call step")
-                    self._sent.update({name: (self._parameters.tensors[name], handle) for name in unsent})
-                errors = self._wait()
+                    self._sent.update({name: (torch.empty(0), handle) for name in unsent})
+                errors, flags = self._wait(), self._sent.get(FLAGS)
                 self._forget()
                 for error in errors:
                     if not skips_step(error):
                         raise _explained(error)
+                if flags is not None and not errors:  # the other ranks have completed this exchange
+                    self._replicas.receive(flags[0].tolist())
             self._forget()
 
+    def _send_rest(self) -> None:
+        """Send what was not sent, zeros where there is no gradient, and the flags."""
+        self._check_hooks()
+        self._check_unchanged()
+        self._parameters.check_frozen()
+        for name in [name for name, (_, handle) in self._sent.items() if handle is None]:
+            self._ready[name], _ = self._sent.pop(name)  # Ctrl-C came between `_take` and `_send`
+        for name in self._parameters.tensors:
+            if name not in self._sent and name not in self._ready:
+                self._make_ready(name)
+        if FLAGS in self._priority and FLAGS not in self._sent:
+            used = [name not in self._unused for name in self._parameters.tensors]
+            self._ready[FLAGS] = torch.tensor([*self._replicas.flags(), *used], device="cpu")
+        self._send(self._take())
+
+    def _conclude(self) -> None:
+        """Turn the sums, which have all arrived, into the parameters' gradients."""
+        store, tensors = self._keys.store, self._parameters.tensors
+        flags = self._sent[FLAGS][0].tolist() if FLAGS in self._sent else None
+        if flags is not None:
+            self._unused = {name for name, used in zip(tensors, flags[Replicas.FLAGS :], strict=True) if not used}
+        self._finished = True
+        factor = self._scale if store.average else self._scale / store.num_workers
+        for name, tensor in tensors.items():
+            gradient, handle = self._sent[name]
+            if name in self._parameters.sparse and handle is not None:
+                gradient = self._sparse.summed(name, gradient, *handle.wait())
+            if factor != 1:
+                scale(gradient, factor)
+            tensor.grad = None if name in self._unused else gradient  # the module's zero_grad may have taken it away
+        self._parameters.release_frozen()
+        if flags is not None:
+            self._replicas.receive(flags)
+
     def _unsent(self) -> list[str]:
-        return [name for name in self._parameters.tensors if self._sent.get(name, (None, None))[1] is None]
+        return [name for name in self._priority if self._sent.get(name, (None, None))[1] is None]
 
     def _wait(self) -> list[Exception]:
         """Return the errors of all exchanges, once no gradient is written any more."""
         handles = dict.fromkeys(handle for _, handle in self._sent.values() if handle is not None)
-        try:
-            return [error for handle in handles if (error := _error_of(handle)) is not None]
-        finally:
-            self._note_versions({name: gradient for name, (gradient, _) in self._sent.items()})
+        self._versions.clear()  # from here on the store writes the gradients, and then the user may
+        errors = [error for handle in handles if (error := _error_of(handle)) is not None]
+        self._awaited = True
+        return errors
 
     def _forget(self) -> None:
         self._passes_seen.clear()
         self._sent.clear()
         self._versions.clear()
-        self._begun = self._finished = False
+        self._unused.clear()
+        self._begun = self._awaited = self._finished = False
 
     def _check_hooks(self) -> None:
         for name, tensor in self._parameters.tensors.items():
@@ -184,15 +228,15 @@ class GradientExchange:
     def _check_unchanged(self) -> None:
         """Refuse gradients that the user changed in place. PyTorch counts such changes.
 
-        Views share one count, so they cannot be checked. On a device, what the store writes counts too. That happens
-        only in `_send` and `_wait`, which then call `_note_versions`.
+        Views share one count, so they cannot be checked. On a device, what the store writes counts too. Before
+        `_wait`, that happens only in `_send`, which then calls `_note_versions`.
         """
         for name, (gradient, version) in self._versions.items():
             if gradient._version != version and not gradient._is_view():
                 raise ConfigError(
                     f"the gradient of parameter {name!r} was modified before it was averaged across workers: call "
-                    f"synchronize() on the DistributedOptimizer first, for example before clip_grad_norm_. If "
-                    f"accelerate or the Hugging Face Trainer clips, pass sync_when=lambda: accelerator.sync_gradients"
+                    f"synchronize() on the DistributedOptimizer first, for example before clip_grad_norm_, or tell it "
+                    f"which backward pass is the last: sync_when=lambda: accelerator.sync_gradients"
                 )
 
     def _note_versions(self, gradients: dict[str, Tensor]) -> None:
@@ -200,7 +244,7 @@ class GradientExchange:
 
     def _accumulated(self, name: str) -> None:
         with self._lock:
-            if self._finished or self._discarded():  # finished: a step that a GradScaler left out
+            if self._awaited or self._discarded():  # without a step: a GradScaler skipped it, or passes accumulate
                 self.restart()
             self._passes_seen[name] += 1
             if name in self._sent or name in self._ready:
@@ -215,31 +259,52 @@ class GradientExchange:
                     self._note_versions({name: self._parameters.tensors[name].grad})
                 return
             self._make_ready(name)
-            last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)
-            enough = sum(gradient.numel() for gradient in self._ready.values()) >= FUSED
+            last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)  # `FLAGS` will join these
+            enough = sum(gradient.numel() for gradient in self._ready.values()) >= self._fused
             gradients = self._take() if enough and not last else {}
         self._send(gradients)
+        self._keys.advance()
+
+    def _backward_ended(self) -> None:
+        """Send the rest. Wait only after all optimizers have, and in one order, since other ranks wait likewise."""
+        with held(), self._lock, self._errors_left_to_step():
+            if not self._awaited:
+                self._send_rest()
+                awaited = _AWAITED.setdefault(self._keys.store, {})
+                awaited[self._keys.number] = self
+                torch.autograd.Variable._execution_engine.queue_callback(partial(_await_all, awaited))
+
+    def await_means(self) -> None:
+        """The end of a step's last backward pass."""
+        with held(), self._lock:
+            if self._timing.sync_when is not None:
+                self.finish()
+            elif not self._wait():  # errors are left to `step`, where programs catch them
+                self._conclude()
+
+    def _errors_left_to_step(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.suppress(KVStoreError) if self._timing.sync_when is None else contextlib.nullcontext()
 
     def _discarded(self) -> bool:
         """Whether the module's `zero_grad` has dropped all gradients that were ready: their step was given up."""
         tensors = self._parameters.tensors
         ready = chain(((name, gradient) for name, (gradient, _) in self._sent.items()), self._ready.items())
-        return self._begun and all(_replaced(old, tensors[name].grad) for name, old in ready)
+        return self._begun and all(_replaced(old, tensors[name].grad) for name, old in ready if name != FLAGS)
 
     def _is_final(self, name: str) -> bool:
-        """Whether the pass that has just added to a gradient is its last. If `sync_when` says so, queue `finish`."""
+        """Whether a gradient can be sent now. In the step's last pass, also queue `_backward_ended`."""
         passes, sync_when = self._timing.passes, self._timing.sync_when
-        if sync_when is None:
-            return passes is not None and self._passes_seen[name] >= passes
-        if not sync_when():
+        if not (sync_when() if sync_when is not None else passes is not None and self._passes_seen[name] >= passes):
             return False
         if (task := torch._C._current_graph_task_id()) != self._graph_task:
             self._graph_task = task
-            after_backward(self.finish)
+            after_backward(self._backward_ended)
         return passes is not None
 
     def _make_ready(self, name: str) -> None:
-        gradient = self._parameters.gradient(name)
+        unused, gradient = self._parameters.tensors[name].grad is None, self._parameters.gradient(name)
+        if unused:
+            self._unused.add(name)
         if self._scaler is not None:
             if not self._begun:
                 self._scale = float(self._scaler.get_scale())
@@ -276,6 +341,12 @@ class GradientExchange:
         with self._lock:
             self._sent.update({name: (gradient, handle) for name, gradient in gradients.items()})
             self._note_versions(gradients)  # a local store has written the sums already
+
+
+def _await_all(awaited: dict[int, GradientExchange]) -> None:
+    exchanges = [awaited.pop(number) for number in sorted(awaited)]
+    for exchange in exchanges:
+        exchange.await_means()
 
 
 def after_backward(call: Callable[[], None]) -> None:

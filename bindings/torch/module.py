@@ -66,8 +66,8 @@ class Module:
 
         Args:
             epochs: the number of passes over `loader`. `set_epoch` of a DistributedSampler is called for each.
-            validation: a loader that rank 0 scores after each epoch. That must take less than `KVSTORE_TIMEOUT`,
-                because the other ranks wait at their next step.
+            validation: a loader that rank 0 scores after each epoch. That must take less than
+                `KVSTORE_PEER_TIMEOUT`, because the other ranks wait at their next step.
 
         Raises:
             ParameterError: `epochs` is not an integer >= 1, or a batch contains objects other than tensors.

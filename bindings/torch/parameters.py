@@ -76,16 +76,18 @@ class Exclusion:
 class Parameters:
     """A model's tensors by name. Shared (tied) tensors count once, under their first name.
 
-    `tensors` holds those that are trained; `frozen` holds those that need no gradient, and a module's buffers. A
-    parameter whose `grad` is None counts as having a zero gradient, on this rank and in this step. One that is frozen
-    later stays in `tensors`. Those that belong to one rank are only in `excluded`; see `Exclusion`.
+    `tensors` holds those that are trained; `frozen` holds those that need no gradient, and a module's buffers. One
+    that is frozen later stays in `tensors`. Those that belong to one rank are only in `excluded`; see `Exclusion`.
     """
 
-    def __init__(self, source: Source, exclude: Exclude = None) -> None:
-        """Raise ParameterError: nothing to train, a duplicate name, an object that is no tensor, or a bad `exclude`."""
+    def __init__(self, source: Source, exclude: Exclude = None, model: Source | None = None) -> None:
+        """`model`: if `source` is only a part of it. `exclude` then refers to the whole.
+
+        Raises ParameterError: nothing to train, a duplicate name, an object that is no tensor, or a bad `exclude`.
+        """
         source = list(source) if isinstance(source, Iterator) else source
-        self._exclusion = Exclusion(exclude)
-        self._exclusion.check(source)
+        self._exclusion, self._model = Exclusion(exclude), model
+        self._exclusion.check(source if model is None else model)
         self.excluded: dict[str, Tensor] = {}
         """Parameters and buffers that are neither broadcast nor averaged."""
         self.tensors: dict[str, Tensor] = {}
@@ -109,17 +111,15 @@ class Parameters:
         source = list(source) if isinstance(source, Iterator) else source
         tensors: dict[str, Tensor] = {}
         frozen: dict[str, Tensor] = {}
-        excluded: dict[str, Tensor] = {}
-        seen, per_rank = set[int](), self._exclusion.select(source)
+        model = source if self._model is None else self._model
+        seen = self._exclusion.select(model)
+        excluded = {name: tensor for name, tensor in named_tensors(model) if id(tensor) in seen} if seen else {}
         for name, tensor in named_tensors(source):
             if id(tensor) in seen:
                 continue
-            if name in tensors or name in frozen or name in excluded:
+            if name in tensors or name in frozen:
                 raise refused(name, "a name that occurs twice", "distinct names")
             seen.add(id(tensor))
-            if id(tensor) in per_rank:
-                excluded[name] = tensor
-                continue
             starts = tensor.requires_grad and (tensor.is_leaf or not self.tensors)
             (tensors if starts or self.tensors.get(name) is tensor else frozen)[name] = tensor
         if not tensors and any(tensor.requires_grad for tensor in excluded.values()):

@@ -4,71 +4,113 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
+import torch
+from kvstore.bindings.torch.broadcast import broadcast_bytes
+from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
 from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
-from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
+from kvstore.bindings.torch.store import FLAGS, BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ConfigError, MismatchError, OperationTimeoutError, PeerLeftError
+from kvstore.errors import MismatchError
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import as_bytes_view
-from torch import Tensor
+from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
 
 WINDOW = 100
 """Steps between two checks of the frozen parameters, and over which `Edits` measures how far training moves."""
+_EDITED = "rank %d changed %r outside of the optimizer, but the ranks did not all make the same change: %s"
 
 
 class Replicas:
-    """For bindings whose optimizer runs on every worker, where nothing else would bring edited weights together."""
+    """For bindings whose optimizer runs on every worker, where nothing else would bring different weights together.
 
-    def __init__(self, store: KVStore, parameters: Parameters, frozen: Mapping[str, Tensor]) -> None:
-        """`frozen`: the model's other tensors. The mapping is read again at each check."""
-        self._store, self._parameters, self._frozen = store, parameters, frozen
+    Each rank judges its own weights, so no rank may act on that alone. It reports in its `flags`, which go along with
+    the next gradients. All ranks `receive` the same answer, and compare their weights if any rank has asked for it.
+    """
+
+    FLAGS = 3
+
+    def __init__(
+        self, store: KVStore, parameters: Parameters, frozen: Mapping[str, Tensor], optimizer: Any, detect_edits: bool
+    ) -> None:
+        """Args:
+            frozen: the model's other tensors. The mapping is read again at each check.
+            optimizer: an object with the `state_dict` that all ranks' optimizers share.
+        """  # fmt: skip
+        self._store, self._parameters, self._frozen, self._optimizer = store, parameters, frozen, optimizer
         self._steps = 0
-        self._edits: Edits | None = None
-        if store.num_workers > 1 or store.joined_at:
-            self._edits = Edits(parameters, resumed=bool(store.joined_at))
+        self._stepped = False
+        self._edited: list[str] = []
+        enabled = detect_edits and (store.num_workers > 1 or store.joined_at > 0)
+        self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=enabled)
+        self._frozen_edits = FrozenEdits(frozen, enabled)
+        if enabled:
             self._edits.watch_optimizers()
-            self._frozen_edits = FrozenEdits(frozen)
 
     def accept(self, names: Iterable[str]) -> None:
         """Note that all ranks have just been given the same values of these parameters."""
-        if self._edits is not None:
-            self._edits.accept(names)
+        self._edits.accept(names)
 
     def loaded(self, checkpoint: Checkpoint) -> None:
         """Note that the store's `load` has restored the weights on purpose."""
-        if self._edits is not None and checkpoint.registered:
+        if checkpoint.registered:
             self._edits.trust_next_edit()
             self._edits.accept(self._parameters.tensors)
 
     def check(self) -> None:
-        """Call it within the optimizer's step, once gradients are exchanged. Raises as `reconcile`."""
-        if self._edits is None:
-            return
-        updated = {name: self._parameters.tensors[name] for name in self._edits.take()}
-        if updated or self._steps % WINDOW == 0:
-            frozen = self._frozen_edits.changed(self._frozen)
-            reconcile(self._store, updated | frozen)
-            self._frozen_edits.accept(frozen)
-            self._edits.accept(updated)
+        """Call it within the optimizer's step, once gradients are exchanged. It does not communicate."""
+        self._stepped = True
+        self._edited = self._edits.take() or self._edited
+        if self._steps % WINDOW == 0:
+            self._edited = self._edited or list(self._frozen_edits.changed(self._frozen))
         self._steps += 1
         if self._steps % WINDOW == 0:
             self._edits.end_window()
+
+    def flags(self) -> list[bool]:
+        """Return whether this rank has edited weights, has stepped since the last exchange, and has not."""
+        return [bool(self._edited), self._stepped, not self._stepped]
+
+    def receive(self, flags: Sequence[bool]) -> None:
+        """Take the logical or of all ranks' `flags`. If their weights differ, all get rank 0's, and its optimizer's."""
+        edited, stepped, self._edited, self._stepped = self._edited, self._stepped, [], False
+        some_edited, some_stepped, some_skipped = flags[: self.FLAGS]
+        if not (some_edited or (some_stepped and some_skipped)):
+            return
+        frozen = _parameters_in(self._frozen)
+        if not reconcile(self._store, self._parameters.tensors | frozen):
+            return
+        state = broadcast_bytes(self._store, serialize(self._optimizer))
+        if self._store.rank:
+            deserialize_into(self._optimizer, state, "the state that rank 0 sent")
+        self._edits.accept(self._parameters.tensors)
+        self._frozen_edits.accept(frozen)
+        outcome = "all ranks continue with rank 0's weights and optimizer state"
+        if some_stepped and not stepped:
+            text = "rank %d did not call step after its last backward pass, but other ranks did: %s"
+            log.warning(text, self._store.rank, outcome)
+        elif edited:
+            log.warning(_EDITED, self._store.rank, edited[0], outcome)
 
 
 class StoredWeights:
     """For a Trainer whose optimizer runs in the store, where the next pull would overwrite edited weights."""
 
-    def __init__(self, keys: BindingKeys, parameters: Parameters) -> None:
+    def __init__(self, keys: BindingKeys, parameters: Parameters, detect_edits: bool) -> None:
         self._keys, self._parameters = keys, parameters
-        self._edits = Edits(parameters, resumed=bool(keys.store.joined_at))
-        self._frozen_edits = FrozenEdits(parameters.frozen)
+        self._edits = Edits(parameters, resumed=bool(keys.store.joined_at), enabled=detect_edits)
+        self._compares = detect_edits and keys.store.num_workers > 1 and not keys.store.type.endswith("_async")
+        """Whether the ranks flag edits of tensors that no pull overwrites: frozen ones, and rows of sparse ones."""
+        self._frozen_edits = FrozenEdits(parameters.frozen, self._compares)
+        if self._compares:
+            keys.define_flags(1)
         self._versions = parameters.versions()
         self._steps = 0
         self._warned = False
@@ -95,26 +137,33 @@ class StoredWeights:
         now = self._parameters.versions()
         edited = {name: tensors[name] for name in now if name in updated or now[name] != self._versions[name]}
         tables = self._parameters.sparse
-        if not store.type.endswith("_async"):  # other ranks pull only touched rows, and would miss rank 0's edit
-            reconcile(store, {name: tensor for name, tensor in edited.items() if name in updated and name in tables})
+        frozen = self._frozen_edits.changed(self._parameters.frozen) if self._steps % WINDOW == 0 else {}
+        flagged = [*frozen, *(updated & tables)]
+        flags = {FLAGS: torch.tensor([bool(flagged)], device="cpu")} if self._compares else {}
         self._stale |= tables & edited.keys()
         if edited and store.rank == store.workers[0]:
             self._keys.set_value(edited)
         loaded = self._edits.fingerprints()
         try:
             if not tables.isdisjoint(gradients):
-                self._exchange_rows(gradients)
-            elif gradients:
-                self._keys.exchange(gradients, tensors)
+                self._exchange_rows({**gradients, **flags})
+            elif gradients or flags:
+                self._keys.exchange({**gradients, **flags}, tensors | flags)
+            if flags and flags[FLAGS]:
+                self._reconcile_unpulled(flagged)
         finally:
             self.accept(tensors)
         if not self._warned:
             self._warn_of_dropped([name for name in gradients if name in updated], before, loaded)
-        if self._steps % WINDOW == 0 and not store.type.endswith("_async"):
-            frozen = self._frozen_edits.changed(self._parameters.frozen)
-            reconcile(store, frozen)
-            self._frozen_edits.accept(frozen)
         self._steps += 1
+
+    def _reconcile_unpulled(self, edited: list[str]) -> None:
+        """Give all ranks rank 0's frozen and sparse parameters, since some rank has edited one."""
+        parameters, frozen = self._parameters, _parameters_in(self._parameters.frozen)
+        tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
+        if reconcile(self._keys.store, tables | frozen) and edited:
+            log.warning(_EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
+        self._frozen_edits.accept(frozen)
 
     def _exchange_rows(self, gradients: Mapping[str, Tensor]) -> None:
         """Take the updated rows of sparse parameters. An asynchronous round lacks other workers' rows: pull all."""
@@ -122,7 +171,7 @@ class StoredWeights:
         whole = tables if store.type.endswith("_async") else tables & self._stale
         self._stale |= tables  # until the rows are written: the round may complete although this call fails
         for name, value in zip(gradients, self._keys.exchange_rows_async(gradients, tables).wait(), strict=True):
-            weight = self._parameters.tensors[name].detach()
+            weight = gradients[name] if name == FLAGS else self._parameters.tensors[name].detach()
             if name in whole:
                 store.pull(self._keys.prefix + name, weight)
             elif name in tables:
@@ -146,31 +195,23 @@ class StoredWeights:
                 return
 
 
-def reconcile(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
-    """Give all ranks rank 0's values of tensors that all of them edited. Nothing is sent if they are equal already.
+def _parameters_in(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Leave out buffers, which are local to each rank."""
+    return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
 
-    Raises:
-        ConfigError: another rank has not edited them; this takes `KVSTORE_TIMEOUT` to find out.
-    """
+
+def reconcile(store: KVStore, tensors: Mapping[str, Tensor]) -> bool:
+    """Give all ranks rank 0's values, and return whether they differed. All ranks call it, with the same names."""
     if not tensors or not isinstance(store, DistStore) or store.replaces:
-        return
-    digest, first = hashlib.sha256(), next(iter(tensors))
+        return False
+    digest = hashlib.sha256()
     for name, tensor in tensors.items():
         digest.update(name.encode())
         if has_elements(tensor):
             digest.update(as_bytes_view(host_view(as_stored(tensor), name).reshape(-1)))
     try:
-        try:
-            store.agree("edited weights", digest.hexdigest())
-        except MismatchError:
-            broadcast_tensors(store, tensors)
-            if store.rank == 0:
-                log.warning(
-                    "the ranks set %r, or other modified tensors, to different values: all ranks use rank 0's", first
-                )
-    except (MismatchError, OperationTimeoutError, PeerLeftError) as error:
-        raise ConfigError(
-            f"rank {store.rank} changed {first!r} outside of the optimizer, but not all ranks did: make the change on "
-            f"every rank, or call broadcast_parameters(model) on every rank right after it ({error})",
-            key=first, rank=store.rank,
-        ) from error  # fmt: skip
+        store.agree("edited weights", digest.hexdigest())
+    except MismatchError:
+        broadcast_tensors(store, tensors)
+        return True
+    return False

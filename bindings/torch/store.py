@@ -6,6 +6,7 @@ them their keys: the first on a store uses the parameters' names, the next ones 
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from collections import Counter
@@ -18,12 +19,15 @@ import torch
 from kvstore import create, joined, store_name
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.parameters import as_stored, has_elements, refused
-from kvstore.compression.registry import codec_class, codec_fields, parse_params
+from kvstore.bindings.torch.staging import all_reduce
+from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
+from kvstore.distributed.hierarchy.all_reduce import Hierarchy, find_hierarchy
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
+from kvstore.launchers.process_group import node_name
 from kvstore.machines.handle import Handle
 from kvstore.store import BaseStore, KVStore
-from kvstore.terms import BROADCAST
+from kvstore.terms import BROADCAST, Key
 from kvstore.values.rows import RowSparse
 from kvstore.values.seeded import SeededTable
 from torch import Tensor
@@ -36,6 +40,9 @@ Compression: TypeAlias = Mapping[str, Any] | str
 Store: TypeAlias = str | KVStore | MXNetStore
 """A store, the name of one, or one of `kvstore.bindings.mxnet_like`."""
 
+FLAGS = "<flags>"
+"""Among the names of gradients, a vector of booleans. Its sum over the workers is the logical or."""
+
 
 @dataclass
 class _Sharing:
@@ -45,6 +52,8 @@ class _Sharing:
     updates: bool = False
     released: bool = False
     """The store still has the optimizer of a `LocalSteps` that was closed."""
+    hierarchy: Hierarchy | None = None
+    knows_machines: bool = False
 
 
 _SHARED: WeakKeyDictionary[KVStore, _Sharing] = WeakKeyDictionary()
@@ -55,10 +64,18 @@ _OPENED: dict[str, KVStore] = {}
 class BindingKeys:
     """One binding's keys in a store. Tensors of float16, bfloat16, float32 or float64, of any strides."""
 
-    def __init__(self, store: KVStore, compression_params: Compression | None = None, succeeds: bool = False) -> None:
+    def __init__(
+        self,
+        store: KVStore,
+        compression_params: Compression | None = None,
+        succeeds: bool = False,
+        hierarchical: bool = False,
+    ) -> None:
         """`compression_params`: for the keys of this binding alone; None leaves the store as it is.
 
         `succeeds`: the binding sets the store's optimizer itself, so it may follow one that has called `release`.
+        `hierarchical`: sum dense gradients within each machine first. An exchange then progresses only while the
+        binding waits for one, or calls `advance`.
 
         Raises ConfigError if the store's optimizer works for another binding; else as `compress`.
         """
@@ -70,7 +87,7 @@ class BindingKeys:
                 "keys: give each binding a torch.optim optimizer, which runs on the worker, or its own store"
             )
         count = len(self._sharing.compression)
-        self.prefix = f"{count}/" if count else ""
+        self.number, self.prefix = count, f"{count}/" if count else ""
         if compression_params is not None:
             self.compress(compression_params)
         self._sharing.compression[self.prefix] = compression_params
@@ -78,6 +95,10 @@ class BindingKeys:
         self._row_keys: dict[str, str] = {}
         """The keys that sum sparse gradients, by parameter. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
+        self._flags_key = f"{BROADCAST}flags/{count}"
+        if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
+            self._sharing.hierarchy, self._sharing.knows_machines = find_hierarchy(store, node_name()), True
+        self._hierarchy = self._sharing.hierarchy if hierarchical else None
 
     @property
     def failed(self) -> bool:
@@ -123,6 +144,8 @@ class BindingKeys:
         for name in tensors:
             self._row_keys.pop(name, None)
         self.store.mark_averaged(*map(self._key, tensors))  # servers make up for lost workers' share
+        if self._hierarchy is not None:
+            self._hierarchy.assign({self._key(name): t.numel() for name, t in tensors.items() if name not in sparse})
         if not self._sharing.updates:
             tables = {name: tensor for name, tensor in tensors.items() if name in sparse}
             broadcast_tensors(self.store, {name: t for name, t in tensors.items() if name not in tables}, self.prefix)
@@ -143,6 +166,10 @@ class BindingKeys:
             self.store.init(
                 key, SeededTable(table.shape, "zeros", like=torch.empty(0, dtype=table.dtype, device="cpu"))
             )
+
+    def define_flags(self, count: int) -> None:
+        """Make the key for `FLAGS`, or change its length."""
+        broadcast_tensors(self.store, {self._flags_key: torch.zeros(count, dtype=torch.bool, device="cpu")}, "")
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the store's values; see `KVStore.set_value`."""
@@ -168,16 +195,23 @@ class BindingKeys:
         values |= {name: RowSparse.from_dense(v) for name, v in values.items() if name in sparse and not v.is_sparse}
         return self._pushpull(values, None, priority)
 
+    def advance(self) -> None:
+        """Push the sums of this machine that have become complete. It does not wait."""
+        if self._hierarchy is not None:
+            self._hierarchy.advance()
+
     def _key(self, name: str) -> str:
-        return self._row_keys.get(name, self.prefix + name)
+        return self._flags_key if name == FLAGS else self._row_keys.get(name, self.prefix + name)
 
     def _pushpull(self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int) -> Handle:
         if self._failure is not None and self.failed:
             raise self._failure.fresh()
+        pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
         try:
-            handle = self.store.pushpull_async(
-                [*map(self._key, values)], [*values.values()], out=outs, priority=priority
-            )
+            if outs is not None and isinstance(self.store, DistStore):
+                handle = all_reduce(self.store, self._hierarchy, pushed, dict(zip(pushed, outs, strict=True)), priority)
+            else:
+                handle = self.store.pushpull_async([*pushed], [*pushed.values()], out=outs, priority=priority)
         except KVStoreError as error:
             self._failure = self._failure if skips_step(error) else error
             raise
@@ -194,7 +228,10 @@ class BindingKeys:
             handle.resolve(None)
         else:
             assert isinstance(self.store, DistStore), "no other store sums over workers"
-            handle.fail(self.store.leave_out([self._key(name) for name in names], reason))
+            keys = [self._key(name) for name in names]
+            handle.fail(self.store.leave_out(keys, reason))
+            if self._hierarchy is not None:
+                self._hierarchy.leave_out(keys)
         return handle
 
     def _note_failure(self, handle: Handle) -> None:
@@ -218,6 +255,13 @@ class BindingKeys:
         """Let the next `LocalSteps` take over the store's optimizer, and the keys without a prefix."""
         self._sharing.compression.clear()
         self._sharing.updates, self._sharing.released = False, True
+
+
+def check_settings(store: KVStore, binding: str, compression: Compression | None, **settings: object) -> None:
+    """Raise MismatchError on all ranks, with names and values, unless they all create a binding with these settings."""
+    if isinstance(store, DistStore) and store.num_workers > 1 and not store.replaces:
+        params = None if compression is None else params_to_strings(parse_params(compression))
+        store.agree(f"the settings of {binding}", json.dumps({"compression_params": params, **settings}))
 
 
 def skips_step(error: Exception) -> bool:

@@ -11,12 +11,21 @@ from msgspec import Meta
 import torch
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
+from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
 from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
-from kvstore.bindings.torch.store import BindingKeys, Compression, Store, broadcast_tensors, open_store
+from kvstore.bindings.torch.store import (
+    FLAGS,
+    BindingKeys,
+    Compression,
+    Store,
+    broadcast_tensors,
+    check_settings,
+    open_store,
+)
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
@@ -41,10 +50,9 @@ class Trainer:
     number of workers, is right for a loss that is a mean. For a loss that is a sum, pass the global batch size. A
     gradient that is missing on one rank counts as zero there.
 
-    If weights are later loaded into the network or modified in place, training continues from them. Every rank must
-    make the same change; if the optimizer runs in the store, rank 0's weights are used. If `params` is a module, the
-    Trainer also follows structural changes, such as unfreezing or a new head. Every rank must make those between the
-    same two steps.
+    If weights are later loaded into the network or modified in place, training continues from them. If the ranks
+    make different changes, rank 0's weights are used. If `params` is a module, the Trainer also follows structural
+    changes, such as unfreezing or a new head. Every rank must make those between the same two steps.
     """
 
     def __init__(
@@ -57,6 +65,8 @@ class Trainer:
         update_on_kvstore: bool | None = None,
         *,
         sparse_parameters: SparseParameters = None,
+        hierarchical: bool = True,
+        detect_edits: bool = True,
     ) -> None:
         """Args:
             params: a module, a mapping from names to tensors, or an iterable of tensors or (name, tensor) pairs.
@@ -68,6 +78,7 @@ class Trainer:
             update_on_kvstore: determined by `optimizer`. If it is given, it must be consistent with that.
             sparse_parameters: the parameters with sparse gradients, or their names. Only their touched rows are sent,
                 uncompressed. If `params` is a module, embeddings with `sparse=True` are found without it.
+            hierarchical, detect_edits: as in `DistributedOptimizer`.
 
         Raises:
             ParameterError, UnknownNameError: an argument is invalid.
@@ -76,7 +87,12 @@ class Trainer:
         """
         if not isinstance(optimizer_params, Mapping | None):
             raise refused("optimizer_params", repr(optimizer_params), "a mapping such as {'lr': 0.1}")
+        check_switch(detect_edits)
+        check_switch(hierarchical, "hierarchical")
         self._parameters = Parameters(params)
+        if own := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
+            allowed = "parameters that all ranks share; DistributedOptimizer also trains those of one rank"
+            raise refused("params", f"{own[0]!r}, which DistributedDataParallel is told to ignore", allowed)
         named = {**self._parameters.tensors, **self._parameters.frozen}
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})
@@ -87,7 +103,11 @@ class Trainer:
             allowed = "True with the name of a store optimizer, False with a torch.optim optimizer"
             raise refused("update_on_kvstore", update_on_kvstore, allowed)
         store = open_store(kvstore, for_sums=self.optimizer is not None)
-        self._keys = BindingKeys(store, compression_params)
+        check_settings(
+            store, "Trainer", compression_params, update_on_kvstore=self.optimizer is None, hierarchical=hierarchical,
+            detect_edits=detect_edits,
+        )  # fmt: skip
+        self._keys = BindingKeys(store, compression_params, hierarchical=hierarchical)
         self._divisor = float(store.num_workers)  # what the store's optimizer divides sums by
         self._begun = False  # whether the store's optimizer has state, after which `_divisor` stays fixed
         if isinstance(self._optimizer, str):
@@ -104,10 +124,14 @@ class Trainer:
         self._owns_optimizer = isinstance(optimizer, type)
         self._weights: Replicas | StoredWeights
         if self.optimizer is None:
-            self._weights = StoredWeights(self._keys, self._parameters)
+            self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
             self._registered_state.after_load(self._loaded)
         else:
-            replicas = self._weights = Replicas(store, self._parameters, self._parameters.frozen)
+            replicas = self._weights = Replicas(
+                store, self._parameters, self._parameters.frozen, self.optimizer, detect_edits
+            )
+            if store.num_workers > 1:
+                self._keys.define_flags(Replicas.FLAGS)
             self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
             self._registered_state.after_load(replicas.loaded)
 
@@ -176,9 +200,18 @@ class Trainer:
             )
         scale_gradients(self._parameters.tensors.values(), 1.0)
         gradients, tables = self._parameters.gradients(), self._parameters.sparse
+        assert isinstance(self._weights, Replicas)
+        if self.kvstore.num_workers > 1:
+            gradients[FLAGS] = torch.tensor(self._weights.flags(), device="cpu")
         if tables.isdisjoint(gradients):
             self._keys.exchange(gradients)
-            return
+        else:
+            self._exchange_rows(gradients)
+        if FLAGS in gradients:
+            self._weights.receive(gradients[FLAGS].tolist())
+
+    def _exchange_rows(self, gradients: Mapping[str, torch.Tensor]) -> None:
+        tables = self._parameters.sparse
         sums = self._keys.exchange_rows_async(gradients, tables).wait()
         for (name, gradient), total in zip(gradients.items(), sums, strict=True):
             if name in tables:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -22,6 +24,22 @@ from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, flatt
 from kvstore.compression.kernels.torch.twobit import TwoBitKernels
 from kvstore.compression.registry import make_codec
 from kvstore.parameters import FLOAT32_MAX
+
+_ASSUMPTIONS: ContextVar[list[tuple[BalancedCoder, Tensor]] | None] = ContextVar("assumptions", default=None)
+
+
+@contextmanager
+def assuming_live_rows() -> Iterator[list[tuple[BalancedCoder, Tensor]]]:
+    """Let `BalancedCoder` assume that no row is all zeros, which saves it a wait for the device.
+
+    The list collects each coder that did, with a tensor of one element. If that is 0, the result is invalid.
+    """
+    assumptions: list[tuple[BalancedCoder, Tensor]] = []
+    token = _ASSUMPTIONS.set(assumptions)
+    try:
+        yield assumptions
+    finally:
+        _ASSUMPTIONS.reset(token)
 
 
 class Coder(ABC):
@@ -147,6 +165,8 @@ class BalancedCoder(Coder):
         self._rows = Scaling(self._pieces, device, by_columns=False)
         self._all_rows = _LiveRows(codec, self._pieces, np.ones(sum(p.rows for p in self._pieces), bool), device)
         self._padding = upload([0] * 3, device, np.uint8)
+        self.expects_zero_rows = False
+        """Whether to ignore `assuming_live_rows`, because it has been wrong, as it is for embeddings."""
 
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
         y, bases, codes = self._rows.divide(chunks)
@@ -188,6 +208,9 @@ class BalancedCoder(Coder):
         return self._chunks(self._rows.multiply(values, row_codes).clamp_(-FLOAT32_MAX, FLOAT32_MAX).add_(0.0))
 
     def _live_rows(self, codes: Tensor) -> _LiveRows:
+        if (assumptions := _ASSUMPTIONS.get()) is not None and not self.expects_zero_rows:
+            assumptions.append((self, (codes > 0).all().float().view(1)))
+            return self._all_rows
         live = codes.cpu().numpy() > 0
         return self._all_rows if live.all() else _LiveRows(self._codec, self._pieces, live, self._device)
 

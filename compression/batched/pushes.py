@@ -1,8 +1,8 @@
 """Encodes the keys of one push on their PyTorch device, so that only encoded bytes are copied to the host.
 
-Checking and encoding are one step here, to save a wait for the device. It changes no encoder: the new residuals are new
-tensors, which `KeyEncoder.encode` adopts. So a call can still be refused as a whole. Gradients that may hold NaN or
-infinity are left to `KeyEncoder.prepare` on the host, which counts them and applies `on_nonfinite`.
+Checking and encoding are one step here, so that a call waits for the device once. It changes no encoder: the new
+residuals are new tensors, which `KeyEncoder.encode` adopts. So a call can still be refused as a whole. Gradients that
+may hold NaN or infinity are left to `KeyEncoder.prepare` on the host, which counts them and applies `on_nonfinite`.
 """
 
 from __future__ import annotations
@@ -11,8 +11,9 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,7 +21,9 @@ import torch
 from torch import Tensor
 
 from kvstore.compression.batched.batch import SLAB, Batch
+from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.slots import from_slot, supports
+from kvstore.compression.batched.transfers import to_host
 from kvstore.compression.codec import CHUNK_ELEMENTS, Codec, Context, Params
 from kvstore.compression.codecs.none import NoneParams
 from kvstore.compression.conversions import on_host
@@ -63,7 +66,16 @@ def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
     for gradient in filter(_suits_device, gradients):
         alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
     runs = [run for group in alike.values() for run in _runs(group) if any(gradient.codec for gradient in run)]
-    return {push.encoder.key: push for run in runs for push in _prepare(run)}
+    prepared: dict[Key, Prepared] = {}
+    for exact in (False, True):
+        encoded = [_EncodedRun(run, exact) for run in runs]
+        runs = []
+        for run, packed in zip(encoded, to_host([run.packed for run in encoded]), strict=True):
+            if (pushes := run.unpack(packed.numpy())) is None:
+                runs.append(run.gradients)
+            else:
+                prepared |= {push.encoder.key: push for push in pushes}
+    return prepared
 
 
 def _suits_device(gradient: Gradient) -> bool:
@@ -95,38 +107,58 @@ def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]],
     return Batch(chunks, device)
 
 
-def _prepare(run: Sequence[Gradient]) -> list[Prepared]:
-    """Encode keys of one device and dtype, and copy their slots to the host at once. Empty if they are not finite."""
-    started, sizes = time.perf_counter(), [gradient.encoder.n for gradient in run]
-    flat = joined([gradient.tensor.detach().reshape(-1) for gradient in run]).contiguous()
-    chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
-    batch = _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), flat.device)
-    contexts = [ctx for _, ctx in chunks]
-    residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
-    data, slot_sizes = batch.encode(flat, contexts, residual)
+class _EncodedRun:
+    """Keys of one device and dtype, encoded there. `packed` has all that the host needs: some numbers, then the slots.
 
-    values = flat.split(sizes)
-    unsent = [None] * len(run) if residual is None else residual.split(sizes)
-    unsent = [part if gradient.feedback else None for gradient, part in zip(run, unsent, strict=True)]
-    peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
-    samples = [_samples(g, x, left) for g, x, left in zip(run, values, unsent, strict=True)]
-    numbers, slots = _read([*peaks, *(sample for pair in samples for sample in pair)], data, slot_sizes)
-    peak, *bounds = (float(number[0]) for number in islice(numbers, len(peaks)))
-    if not (peak + max(gradient.encoder.bound for gradient in run) <= FLOAT32_MAX and math.isfinite(sum(bounds))):
-        return []
+    Unless `exact`, encoding does not wait for the device, and assumes that no row is all zeros.
+    """
 
-    found = zip(batch.params, slots, contexts, strict=True)
-    payloads = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found)
-    seconds_per_element, pushes = (time.perf_counter() - started) / len(flat), []
-    for gradient, x, left, sampled in zip(run, values, unsent, samples, strict=True):
-        encoder = gradient.encoder
-        done = EncodedOnDevice(
-            payloads=list(islice(payloads, len(encoder.chunk_starts))), residual=left,
-            samples=list(islice(numbers, len(sampled))), seconds=seconds_per_element * encoder.n,
-        )  # fmt: skip
-        bound = bounds[0] if gradient.feedback else 0.0
-        pushes.append(Prepared(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done))
-    return pushes
+    def __init__(self, run: list[Gradient], exact: bool) -> None:
+        started, sizes = time.perf_counter(), [gradient.encoder.n for gradient in run]
+        self.gradients = run
+        self._values = [gradient.tensor.detach().reshape(-1) for gradient in run]
+        flat = joined(self._values).contiguous()
+        chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
+        layout = tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks)
+        self._batch, self._contexts = _plan(layout, flat.device), [ctx for _, ctx in chunks]
+        residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
+        with nullcontext([]) if exact else assuming_live_rows() as self._assumptions:
+            data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)
+
+        unsent = [None] * len(run) if residual is None else residual.split(sizes)
+        self._unsent = [part if gradient.feedback else None for gradient, part in zip(run, unsent, strict=True)]
+        samples = [_samples(g, x, left) for g, x, left in zip(run, self._values, self._unsent, strict=True)]
+        peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
+        numbers = [*(all_live for _, all_live in self._assumptions), *peaks, *chain.from_iterable(samples)]
+        self._lengths, self._peaks = [len(part) for part in numbers], len(peaks)
+        self._samples = [len(pair) for pair in samples]
+        self.packed = torch.cat([as_bytes(torch.cat(numbers).float()), data])
+        self._seconds_per_element = (time.perf_counter() - started) / len(flat)
+
+    def unpack(self, packed: Any) -> list[Prepared] | None:
+        """Take the host's copy of `packed`. Return None if the assumption was wrong, and no pushes if not finite."""
+        head = 4 * sum(self._lengths)
+        numbers = iter(np.split(packed[:head].view(np.float32), np.cumsum(self._lengths)[:-1]))
+        if mistaken := [coder for coder, _ in self._assumptions if not next(numbers)[0]]:
+            for coder in mistaken:
+                coder.expects_zero_rows = True
+            return None
+        peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
+        if not (peak + max(g.encoder.bound for g in self.gradients) <= FLOAT32_MAX and math.isfinite(sum(bounds))):
+            return []
+
+        slots = np.split(packed[head:], np.cumsum(self._slot_sizes)[:-1])
+        found = zip(self._batch.params, slots, self._contexts, strict=True)
+        payloads, pushes = ((params.type, from_slot(params, slot, ctx)) for params, slot, ctx in found), []
+        for gradient, x, left, samples in zip(self.gradients, self._values, self._unsent, self._samples, strict=True):
+            encoder = gradient.encoder
+            done = EncodedOnDevice(
+                payloads=list(islice(payloads, len(encoder.chunk_starts))), residual=left,
+                samples=list(islice(numbers, samples)), seconds=self._seconds_per_element * encoder.n,
+            )  # fmt: skip
+            bound = bounds[0] if gradient.feedback else 0.0
+            pushes.append(Prepared(encoder, x, gradient.codec, gradient.feedback, gradient.round, 0, bound, done=done))
+        return pushes
 
 
 def _copy_of_residuals(run: Sequence[Gradient], flat: Tensor) -> Tensor:
@@ -149,11 +181,3 @@ def _samples(gradient: Gradient, values: Tensor, unsent: Tensor | None) -> list[
     """Return the elements of the gradient, and of its residual, that the statistics want in this round."""
     sample = weighed_sample(gradient.encoder.n, gradient.round)
     return [] if sample is None else [x[sample] for x in (values, unsent) if x is not None]
-
-
-def _read(numbers: Sequence[Tensor], data: Tensor, sizes: Sequence[int]) -> tuple[Iterator[Any], list[Any]]:
-    """Copy some small tensors, as float32, and slots to the host with one wait."""
-    head = as_bytes(torch.cat(list(numbers)).float())
-    host = torch.cat([head, data]).cpu().numpy()
-    floats = np.split(host[: len(head)].view(np.float32), np.cumsum([len(part) for part in numbers])[:-1])
-    return iter(floats), np.split(host[len(head) :], np.cumsum(sizes)[:-1])

@@ -29,9 +29,14 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
+
+import numpy as np
+from msgspec import structs
 
 from kvstore.compression.codec import Params
+from kvstore.compression.codecs.sparse import DgcParams
+from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import EncodedChunk, Prepared
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import RAW, CompressionPolicy
@@ -46,9 +51,10 @@ from kvstore.machines.trace import ENCODE, Trace
 from kvstore.network.messages import PushEntry
 from kvstore.store import Keys
 from kvstore.terms import Failure, Key
-from kvstore.values.arrays import steps_on
+from kvstore.values.arrays import encoder_state, steps_on
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import mirrored
+from kvstore.values.machine_sum import MachineSum
 
 BATCH_BYTES = 4 << 20
 """What the sending thread gets at once: large enough to fuse small keys, small enough to overlap.
@@ -62,21 +68,63 @@ LONGEST_REASON = 500
 # --- the parts of a call ----------------------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True)
+class SumPush:
+    """The push of a `MachineSum`. It is empty if `prepared` is None. `momentum` is that of the key's codec."""
+
+    value: MachineSum
+    prepared: Prepared | None
+    round: int
+    parts: int
+    momentum: float = 0.0
+
+    @property
+    def flat(self) -> Any:
+        return np.empty(0) if self.prepared is None else self.prepared.flat
+
+
+PreparedPush: TypeAlias = Prepared | RowPush | SumPush
+
+
 def prepare_round(
     gradients: Sequence[tuple[DistKey, Sequence[Any]]], policy: CompressionPolicy | None, on_device: bool, limit: int
-) -> list[Prepared | RowPush]:
+) -> list[PreparedPush]:
     """Sum over devices and check everything. Errors: as `prepare_pushes` and `check_whole`, which takes `limit`."""
     dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
     for key in dense:
         if key.void:  # drop the residual of a void round, whose gradient is often a thousand times too large
             key.encoder.forget_unsent()
             key.void = False
-    params = [RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype) for key in dense]
-    prepared = dict(zip(dense, prepare_pushes([*dense], [*dense.values()], params, on_device), strict=True))
+    params = {key: RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype) for key in dense}
+    sums = {key: arrays[0] for key, arrays in dense.items() if isinstance(arrays[0], MachineSum)}
+    for key, value in sums.items():
+        if value.workers:
+            dense[key], params[key] = [value.array], _for_sum(params[key], value.workers)
+        else:
+            del dense[key]
+    try:
+        encoded = prepare_pushes([*dense], [*dense.values()], [params[key] for key in dense], on_device)
+    except NonFiniteError as error:
+        if not sums:
+            raise
+        text = f"{error}. This gradient is the sum over all workers of that rank's machine"
+        raise NonFiniteError(text, **error.facts) from None
+    prepared = dict(zip(dense, encoded, strict=True))
     check_whole(prepared.items(), limit)
     if policy is not None:
-        policy.watch.look([*prepared.values()])  # warns of ill-suited settings
-    return [RowPush(key, arrays[0]) if isinstance(key, RowKey) else prepared[key] for key, arrays in gradients]
+        policy.watch.look(encoded)  # warns of ill-suited settings
+    pushes: dict[DistKey, PreparedPush] = {**prepared}
+    for key, value in sums.items():
+        parts = prepared[key].parts if value.workers else len(key.chunks)
+        pushes[key] = SumPush(value, prepared.get(key), key.round + 1, parts, params[key].momentum)
+    return [RowPush(key, arrays[0]) if isinstance(key, RowKey) else pushes[key] for key, arrays in gradients]
+
+
+def _for_sum(params: Params, workers: int) -> Params:
+    """Scale the settings that are in units of one worker's gradient, so that a sum may send as much as its parts."""
+    if isinstance(params, TwoBitParams) and params.threshold != "auto":
+        return structs.replace(params, threshold=params.threshold * workers)
+    return structs.replace(params, clip=params.clip * workers) if isinstance(params, DgcParams) else params
 
 
 def prepare_pushes(
@@ -95,13 +143,17 @@ def prepare_pushes(
     done = {}
     if tensors:
         from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+        from kvstore.compression.batched.transfers import to_host
 
         done = prepare_on_device([Gradient(*arguments) for arguments in tensors])
+        rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
+        on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
+        pushes = [(key, on_host.get(key.key, arrays), setting) for key, arrays, setting in pushes]
     return [done.get(key.key) or key.prepare(key.reduce(arrays, on_device), setting) for key, arrays, setting in pushes]
 
 
 def push_parts(
-    pushes: Sequence[tuple[DistKey, Prepared | RowPush]],
+    pushes: Sequence[tuple[DistKey, PreparedPush]],
     destinations: Sequence[Destination] | None,
     priority: int,
     trace: Trace | None = None,
@@ -127,6 +179,13 @@ def push_parts(
                         batch, batch_bytes = [], 0
                 batch += pull_parts(destinations[position : position + 1], priority) if destinations else ()
                 continue
+            workers = 1
+            if isinstance(prepared, SumPush):
+                if prepared.prepared is None:
+                    batch += _empty_pushes(key, prepared, priority)
+                    batch += pull_parts(destinations[position : position + 1], priority) if destinations else ()
+                    continue
+                workers, prepared = prepared.value.workers, prepared.prepared
             if prepared.done is not None:
                 key.counters.encode_seconds += prepared.done.seconds
             started = time.perf_counter()
@@ -134,7 +193,7 @@ def push_parts(
                 key.counters.encode_seconds += time.perf_counter() - started
                 if trace is not None:
                     trace.add(ENCODE, key.key, key.round, started)
-                batch.append(_push(key, chunk, priority))
+                batch.append(_push(key, chunk, priority, workers))
                 if destinations:
                     pushed = key.chunks if chunk.whole else (chunk.index,)
                     batch += [_pull(destinations[position], index, priority) for index in pushed]
@@ -179,13 +238,27 @@ def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError) -> lis
     ]
 
 
-def _push(key: DistKey, chunk: EncodedChunk, priority: int) -> Push:
+def _empty_pushes(key: DistKey, push: SumPush, priority: int) -> list[Push]:
+    """Return parts without payload. The key's error feedback moves to the caller, since no push would send it."""
+    state = encoder_state(key.encoder)
+    key.encoder.reset()
+    # The momentum would have added m + m² + ... times itself to later pushes.
+    factors = {"residual": 1.0, "momentum": push.momentum / (1 - push.momentum)}
+    if unsent := [state[name] * factor for name, factor in factors.items() if name in state]:
+        push.value.residual = sum(unsent[1:], unsent[0])
+    return [
+        Push(key.server(chunk), PushEntry(key.key, chunk, key.round, "none", workers=0), b"", priority)
+        for chunk in key.chunks
+    ]
+
+
+def _push(key: DistKey, chunk: EncodedChunk, priority: int, workers: int) -> Push:
     key.counters.raw_bytes += chunk.raw_nbytes
     key.counters.sent_bytes += chunk.nbytes
     key.sent_as[chunk.codec] += chunk.nbytes
     entry = PushEntry(
         key=key.key, chunk=chunk.index, round=key.round, codec=chunk.codec, meta=dict(chunk.payload.meta),
-        whole=chunk.whole,
+        whole=chunk.whole, workers=workers,
     )  # fmt: skip
     return Push(
         server=key.server(chunk.index),
@@ -200,10 +273,10 @@ def _pull(destination: Destination, chunk: int, priority: int) -> Pull:
     key = destination.key
     return Pull(
         server=key.server(chunk),
-        entry=key.pull_entry(chunk),
+        entry=destination.entry(chunk),
         target=destination.chunk(chunk),
         priority=priority,
-        receiver=key.receiver,
+        receiver=destination.receiver,
         counters=key.counters,
     )
 
@@ -298,7 +371,7 @@ class Rounds:
 
     def push(
         self,
-        pushes: Sequence[tuple[DistKey, Prepared | RowPush]],
+        pushes: Sequence[tuple[DistKey, PreparedPush]],
         destinations: Sequence[Destination],
         priority: int,
         finish: Callable[[], Any],

@@ -211,6 +211,7 @@ class Destination:
     def __init__(self, key: DistKey, outs: Sequence[Any]) -> None:
         self.key = key
         self.outs = outs
+        self.receiver = key.receiver
         self._direct = _memory_of(outs[0], key) if len(outs) == 1 else None
         self.flat = self._direct if self._direct is not None else np.empty(key.elements, key.dtype)
         self._bytes = self.flat.view(np.uint8)
@@ -235,6 +236,10 @@ class Destination:
             self.flat = np.empty(self.key.elements, self.key.dtype)
             self._bytes = self.flat.view(np.uint8)
 
+    def entry(self, chunk: int) -> ChunkEntry:
+        """Return what the pull of one chunk asks for."""
+        return self.key.pull_entry(chunk)
+
     def chunk(self, chunk: int) -> NDArray:
         """Return a view of the bytes of one chunk."""
         part, size = self.key.part(chunk), self.key.dtype.itemsize
@@ -252,6 +257,24 @@ class Destination:
         if key.template.kind == "numpy":
             return self.flat.reshape(key.template.shape)
         return like(key.template, self.flat)
+
+
+class NoDestination(Destination):
+    """For a pull that only waits for the round, because another worker of this machine receives the value."""
+
+    def __init__(self, key: DistKey) -> None:
+        self.key, self.outs, self.receiver = key, (), Receiver()
+        self.flat = np.empty(0, key.dtype)
+        self._direct = self._bytes = self.flat.view(np.uint8)
+
+    def detach(self) -> None:
+        pass
+
+    def entry(self, chunk: int) -> ChunkEntry:
+        return structs.replace(self.key.pull_entry(chunk), empty=True)
+
+    def finish(self) -> None:
+        pass
 
 
 def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:

@@ -11,6 +11,7 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerMachine
 from kvstore.network.report import KeyGroup, Report
 from kvstore.terms import Role
+from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.progress import Logged
 
@@ -43,6 +44,7 @@ class Reporter:
         # One worker tells of groups of keys for all: the lowest rank that is there.
         reports_groups = all((Role.WORKER, rank) in member.gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]
+        gradients = [key for key in keys if key.counters.raw_bytes and is_float(key.dtype)]
         sent: Counter[str] = Counter()
         for key in keys:
             sent.update(key.sent_as)
@@ -54,7 +56,8 @@ class Reporter:
             raw_bytes=sum(counts.raw_bytes for counts in counters), sent=dict(sent),
             raw_pulled_bytes=sum(key.raw_pulled_bytes for key in keys),
             pulled_bytes=sum(counts.pulled_bytes for counts in counters),
-            only_zeros=bool(keys) and all(key.encoder.sent.only_zeros for key in keys), logged=self._logged.take(),
+            only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
+            logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,
         )  # fmt: skip
 

@@ -19,6 +19,7 @@ from kvstore.compression.copies import LazyDifference
 from kvstore.errors import ArrayError, NotSupportedError
 from kvstore.terms import Key
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
+from kvstore.values.machine_sum import MachineSum
 
 if TYPE_CHECKING:
     from kvstore.compression.encoder import KeyEncoder
@@ -72,6 +73,8 @@ def describe(array: Any, key: Key) -> Template:
     """
     if isinstance(array, LazyDifference):
         return Template(array.shape, array.dtype)
+    if isinstance(array, MachineSum):
+        return describe(array.array, key)
     kind = _kind(array, key)
     if kind in ("torch", "cupy", "jax"):
         device: Any = getattr(array, "sharding", None) if kind == "jax" else array.device
@@ -173,7 +176,7 @@ def write_into(out: Any, values: Any, key: Key, copy: Callable[[NDArray, NDArray
         return
     host = host_view(values, key)
     if kind == "torch" and out.device.type != "cpu":
-        out.detach().copy_(_torch_tensor(host.reshape(out.shape)))
+        out.detach().copy_(torch_tensor(host.reshape(out.shape)))
         return
     target = _target(out, kind, key)
     if copy is None:
@@ -199,7 +202,7 @@ def write_rows(out: Any, ids: NDArray, values: NDArray, key: Key) -> None:
         with out.device:
             out[cupy.asarray(ids)] = cupy.asarray(values)
     elif kind == "torch" and out.device.type != "cpu":
-        out.detach().index_copy_(0, _torch_tensor(ids).to(out.device), _torch_tensor(values).to(out.device))
+        out.detach().index_copy_(0, torch_tensor(ids).to(out.device), torch_tensor(values).to(out.device))
     else:
         _target(out, kind, key)[ids] = values
 
@@ -212,7 +215,7 @@ def like(template: Template, values: Any) -> Any:
             return cupy.array(values, dtype=template.dtype).reshape(template.shape)
     host = host_view(values, "").reshape(template.shape).astype(template.dtype)  # astype copies
     if template.kind == "torch":
-        return _torch_tensor(host).to(template.device)
+        return torch_tensor(host).to(template.device)
     if template.kind == "jax":
         return import_module("jax").device_put(host, template.device)
     return host
@@ -337,8 +340,7 @@ def _by_protocol(array: Any) -> NDArray:
         cupy = import_module("cupy")
     except ImportError as error:
         raise ArrayError(
-            f"a {type(array).__name__} on a CUDA device requires CuPy: run pip install '.[cuda13]' in a clone of the "
-            "repository"
+            f"a {type(array).__name__} on a CUDA device requires CuPy: pip install cupy-cuda13x (or cupy-cuda12x)"
         ) from error
     return np.asarray(cupy.asnumpy(cupy.asarray(array) if on_cuda else cupy.from_dlpack(array)))
 
@@ -361,12 +363,16 @@ def _torch_host(tensor: Any) -> NDArray:
     """A CPU tensor as a view of its memory; NumPy has no bfloat16 of its own, so that one goes through int16."""
     torch = import_module("torch")
     tensor = tensor.detach().cpu()
+    if type(tensor) is torch.Tensor and tensor.untyped_storage().resizable() and not tensor.is_neg():
+        # `numpy` forbids resizing a storage for good, but some buffers get their size later. So it is given an alias.
+        tensor = torch.from_dlpack(torch.to_dlpack(tensor))
     if tensor.dtype == torch.bfloat16:
         return np.asarray(tensor.view(torch.int16).numpy()).view(DTYPES["bfloat16"])
     return np.asarray(tensor.numpy())
 
 
-def _torch_tensor(host: NDArray) -> Any:
+def torch_tensor(host: NDArray) -> Any:
+    """Return a CPU tensor that shares the memory of an array, also one of bfloat16."""
     torch = import_module("torch")
     if host.dtype == DTYPES["bfloat16"]:
         return torch.from_numpy(host.view(np.int16)).view(torch.bfloat16)

@@ -48,6 +48,7 @@ class Aggregate:
         ranks: the workers that have pushed.
         refused: the workers whose push is void, and why; one of them makes the round void.
         absent: the workers that are out, and not waited for.
+        missing_gradients: how many more pushes there are than gradients in them. 0 in a valid round.
         whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
@@ -58,6 +59,7 @@ class Aggregate:
         self.ranks: set[int] = set()
         self.refused: dict[int, KVStoreError] = {}
         self.absent: frozenset[int] = frozenset()
+        self.missing_gradients = 0
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
@@ -66,6 +68,7 @@ class Aggregate:
         self._new_array = new_array
         self._held: dict[int, Encoded] = {}
         """Pushes by rank that are not in the sum yet."""
+        self._empty: set[int] = set()
         self._sum: Array | None = None
         self._owned = False
         """The sum is memory of our own, which may be written."""
@@ -97,12 +100,20 @@ class Aggregate:
             self._sent_indices.append(indices)
         self.ranks.add(push.context.rank)
         ready: list[Encoded] = []
-        while (held := self._held.get(self._next + len(ready))) and not (held.codec.linear or held.codec.accumulates):
+        for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
+            if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:
+                break
             ready.append(held)
         if len(ready) >= TOGETHER or isinstance(codec, NoneCodec):
             for held in ready:
                 self._fold([self._held.pop(held.context.rank)])
-            self._next += len(ready)
+            self._next = rank
+
+    def add_empty(self, rank: int) -> None:
+        """Count in a worker whose gradient is part of another worker's push."""
+        self.ranks.add(rank)
+        self._empty.add(rank)
+        self.missing_gradients += 1
 
     def join(self, whole_key: Aggregate, span: slice, rank: int) -> None:
         """The push of `rank` is among those of the whole key, of which this chunk is the part `span`."""

@@ -47,7 +47,7 @@ def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = Tr
 
 def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]:
     """Return the answer to a pull: what the worker lacks where that is known, else the raw value."""
-    if asked.held == chunk.version:
+    if asked.empty or asked.held == chunk.version:
         return ValueEntry(asked, chunk.version), b""
     # A worker that keeps no copy has `held` -1. A difference with `base` 0 is the whole value, and fits every copy.
     if chunk.difference is not None and asked.held >= 0 and chunk.difference.base in (0, asked.held):

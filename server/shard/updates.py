@@ -28,6 +28,7 @@ The other cases are variations of this:
 - Where a key lies on one server, since its codec or the optimizer needs it whole, an optimizer updates all its chunks
   together: their sums wait for each other.
 - Some codecs encode whole keys. Such a push stands for one of every chunk.
+- One worker may push the sum of its machine. The others of that machine then push nothing but their presence.
 - With `min_workers` a round may be complete without some workers. `Workers.awaited` says whose pushes it needs.
 """
 
@@ -114,6 +115,12 @@ class Updates:
                 "first",
                 key=stored.key, rank=rank,
             )  # fmt: skip
+        if entry.workers != 1 and (stored.row_sparse or not stored.sync):
+            raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
+        if not entry.workers:
+            self._open_round(stored, chunk, rank, entry.round).add_empty(rank)
+            self._advance(stored, chunk, JOINT)
+            return
         if stored.row_sparse:
             open_round = self._open_round(stored, chunk, rank, entry.round)
             assert isinstance(open_round, RowRound)
@@ -137,22 +144,24 @@ class Updates:
         )  # fmt: skip
         push = Encoded(codec, Payload(frame, entry.meta), context)
         with nullcontext() if self._timer is None else self._timer(SUM, entry.key, entry.round):
-            self._keep(stored, chunks, push)
+            self._keep(stored, chunks, push, entry.workers)
             stored.count_push(codec, push.payload, context)
             for part in chunks:
                 self._advance(stored, part, stored.whose(rank))
 
-    def _keep(self, stored: StoredKey, chunks: list[StoredChunk], push: Encoded) -> None:
+    def _keep(self, stored: StoredKey, chunks: list[StoredChunk], push: Encoded, workers: int) -> None:
         """Add the push to the round of each of these chunks; nothing has changed when this raises."""
         rank = push.context.rank
         rounds = [self._open_round(stored, chunk, rank, push.context.round) for chunk in chunks]
         if len(chunks) == 1:
             rounds[0].add(push)
-            return
-        whole_key = rounds[0].whole_key or Aggregate(stored.dtype)
-        whole_key.add(push)
-        for chunk, open_round in zip(chunks, rounds, strict=True):
-            open_round.join(whole_key, chunk.span, rank)
+        else:
+            whole_key = rounds[0].whole_key or Aggregate(stored.dtype)
+            whole_key.add(push)
+            for chunk, open_round in zip(chunks, rounds, strict=True):
+                open_round.join(whole_key, chunk.span, rank)
+        for open_round in rounds:
+            open_round.missing_gradients -= workers - 1
 
     def _open_round(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int) -> Aggregate:
         round_id = stored.whose(rank), number
@@ -309,6 +318,13 @@ class Updates:
         if open_round.error is not None:
             open_round.accumulate()
             open_round.total = open_round.error
+        elif open_round.missing_gradients:
+            pushes = len(open_round.ranks)
+            open_round.total = KVStoreError(
+                f"round {number} of key {stored.key!r} is aborted on all ranks: it has the gradients of "
+                f"{pushes - open_round.missing_gradients} workers instead of {pushes}, because the sum within a "
+                "machine was interrupted", key=stored.key,
+            )  # fmt: skip
         else:
             rule = self._rule(stored)
             open_round.total = total = open_round.finish(rule is not None or stored.average)

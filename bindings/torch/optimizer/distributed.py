@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.exchange import GradientExchange, Timing
+from kvstore.bindings.torch.exchange import Timing
 from kvstore.bindings.torch.optimizer.stepping import Stepping
-from kvstore.bindings.torch.parameters import named_tensors, refused
-from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
+from kvstore.bindings.torch.parameters import Exclude, refused
+from kvstore.bindings.torch.sparse.gradients import SparseParameters
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.store import KVStore
 from torch import Tensor
@@ -21,7 +20,10 @@ from torch import Tensor
 log = logging.getLogger("kvstore")
 
 _FINAL_READERS = frozenset({"_unscale_grads_", "main_params"})
-"""Functions that read `param_groups` to get a step's final gradients: GradScaler's, and Lightning's for clipping."""
+"""Functions that read `param_groups` to get a step's final gradients: GradScaler's, and Lightning's for clipping.
+
+They matter after fewer backward passes than `backward_passes_per_step`, when no pass was known to be the last.
+"""
 
 
 class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
@@ -30,12 +32,12 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=0.1), net.named_parameters())
         for images, labels in loader:                       # this worker's shard of the data
             optimizer.zero_grad()
-            loss(net(images), labels).backward()            # gradients are sent while this runs
-            optimizer.step()                                # waits for the averaged gradients, then updates
+            loss(net(images), labels).backward()            # sends gradients, and returns with their means
+            optimizer.step()
 
     All ranks create it at the same point, start with rank 0's parameters, and call `step` equally often. A parameter
-    without a gradient on one rank counts as zero there. Learning-rate schedulers, gradient accumulation and
-    `torch.amp.GradScaler` work as with any optimizer. To see or clip gradients before `step`, call `synchronize`.
+    without a gradient on one rank counts as zero there; if no rank has one, it stays None. Clipping, learning-rate
+    schedulers, gradient accumulation and `torch.amp.GradScaler` work as under DistributedDataParallel.
     """
 
     _step_supports_amp_scaling = False  # makes a GradScaler unscale the means itself, even for a fused optimizer
@@ -51,6 +53,9 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         *,
         sparse_parameters: SparseParameters = None,
         sync_when: Callable[[], bool] | None = None,
+        exclude: Exclude = None,
+        hierarchical: bool = True,
+        detect_edits: bool = True,
     ) -> None:
         """Args:
             optimizer: an optimizer of torch.optim; it continues to hold the state and the parameter groups.
@@ -58,28 +63,37 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
                 Those that the optimizer does not train start with rank 0's values too.
             kvstore: a synchronous store, or the name of one.
             compression_params: as for `KVStore.set_gradient_compression`, for these parameters.
-            backward_passes_per_step: the largest number of backward passes in a step. Gradients are sent during the
-                last one; after fewer passes, `step` sends them. None allows any number, without that overlap.
+            backward_passes_per_step: how many backward passes accumulate before gradients are averaged, during the last
+                one. After fewer passes, `step` or `synchronize` averages them. None leaves it to those in any case.
             scaler: the GradScaler in use, needed only with compression. Unscaled gradients are then compressed, and
                 an overflow on one rank makes all ranks skip the step.
             sparse_parameters: the parameters with sparse gradients, or their names. Only their touched rows are sent,
                 uncompressed. If `named_parameters` is the module itself, embeddings with `sparse=True` are found.
             sync_when: a function that tells whether the running backward pass is the last of its step, such as
-                `lambda: accelerator.sync_gradients`. That pass returns only when the gradients are averaged, as
-                under DistributedDataParallel, so clipping needs no `synchronize`.
+                `lambda: accelerator.sync_gradients`, in place of counting passes. That pass also raises the errors of
+                the exchange.
+            exclude: parameters that belong to this rank, such as its shard of embedding tables: names, shell
+                patterns, modules or parameters. They are stepped, but neither broadcast nor averaged, and checkpoints
+                keep them for each rank. Those that DistributedDataParallel is told to ignore are excluded too.
+            hierarchical: in a job on several machines, sum uncompressed within each machine, so that a gradient
+                crosses the link between machines only once.
+            detect_edits: notice weights that are changed outside of the optimizer, and keep them equal on all ranks.
+                It reads the weights twice in each step.
 
         Raises:
             ParameterError: names what was given and what is allowed, or the parameter without a name.
+            MismatchError: the ranks differ in `compression_params`, `hierarchical`, `detect_edits` or `exclude`.
             ConfigError: an asynchronous store. Also the errors of `kvstore.create` and `set_gradient_compression`.
         """  # fmt: skip
         if not isinstance(optimizer, torch.optim.Optimizer) or isinstance(optimizer, DistributedOptimizer):
             raise refused("optimizer", type(optimizer).__name__, "an optimizer of torch.optim")
         if scaler is not None and not hasattr(scaler, "get_scale"):
             raise refused("scaler", repr(scaler), "a torch.amp.GradScaler")
-        timing = Timing(backward_passes_per_step, sync_when)
-        named = named_tensors(optimizer.param_groups if named_parameters is None else named_parameters)
-        sparse = SparseGradients(named_parameters, named, sparse_parameters)
-        self._stepping = Stepping(optimizer, named, kvstore, compression_params, sparse, timing, scaler)
+        self._stepping = Stepping(
+            optimizer, named_parameters, kvstore, compression_params, Timing(backward_passes_per_step, sync_when),
+            scaler, sparse_parameters=sparse_parameters, exclude=exclude, hierarchical=hierarchical,
+            detect_edits=detect_edits,
+        )  # fmt: skip
 
     @property
     def kvstore(self) -> KVStore:
@@ -100,7 +114,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     keep = register_state
 
     def synchronize(self) -> None:
-        """Wait until all gradients are averaged across workers. `step` does this automatically if necessary."""
+        """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too."""
         self._stepping.exchange.finish()
 
     @contextmanager
@@ -123,7 +137,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
         self._stepping.compress(params)
 
     def step(self, closure: Callable[[], Any] | None = None, **kwargs: Any) -> Any:
-        """Wait for the averaged gradients, then update. If a worker fails or times out, raise and update nothing.
+        """Update with the averaged gradients. If a worker has failed or timed out, raise and update nothing.
 
         A `closure` computes the gradients itself. For L-BFGS, and for optimizers outside torch.optim, its loss is
         averaged over the workers too, so that they all evaluate it equally often.
@@ -137,16 +151,14 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def param_groups(self) -> list[Any]:
-        """The optimizer's groups. Reading 'params' of a group waits for gradients that are in flight."""
-        exchange = self._stepping.exchange
+        if _reader() in _FINAL_READERS:
+            self._stepping.exchange.finish()
         groups: list[Any] = self.wrapped.param_groups
-        if _reader() in _FINAL_READERS:  # the step may have had fewer passes than announced, so nothing was sent yet
-            exchange.finish()
-        return [_GroupUnderWay(group, exchange) for group in groups] if exchange.under_way else groups
+        return groups
 
     @param_groups.setter
     def param_groups(self, groups: list[Any]) -> None:
-        self.wrapped.param_groups = [group.data if isinstance(group, _GroupUnderWay) else group for group in groups]
+        self.wrapped.param_groups = groups
 
     @property
     def state(self) -> Any:
@@ -192,23 +204,6 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self.wrapped!r}, kvstore={self.kvstore.type!r})"
-
-
-class _GroupUnderWay(UserDict[str, Any]):
-    """A parameter group whose gradients are being replaced by means.
-
-    Reading 'params' waits for the means, since the reader may look at gradients next. A GradScaler does so, and must
-    find the same infinities on all ranks. Learning rates and other settings are read and written without waiting.
-    """
-
-    def __init__(self, group: dict[str, Any], exchange: GradientExchange) -> None:
-        self.data = group  # not a copy of it
-        self._exchange = exchange
-
-    def __getitem__(self, name: str) -> Any:
-        if name == "params" and self._exchange.under_way:
-            self._exchange.finish()
-        return self.data[name]
 
 
 def _reader() -> str:

@@ -12,22 +12,25 @@ from weakref import WeakKeyDictionary
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
+from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.exchange import GradientExchange, Timing
+from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
-from kvstore.bindings.torch.parameters import Parameters, named_tensors, refused
+from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors, refused
 from kvstore.bindings.torch.replicas import Replicas
-from kvstore.bindings.torch.sparse.gradients import SparseGradients
+from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.store import (
     BindingKeys,
     Compression,
     Store,
     broadcast_tensors,
+    check_settings,
     open_store,
     propagating,
     skips_step,
 )
 from kvstore.errors import ConfigError, KVStoreError
-from torch import Tensor
+from torch import Tensor, nn
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
 """The hooks on each wrapped optimizer. Wrapping it a second time replaces them."""
@@ -39,14 +42,23 @@ class Stepping:
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
-        named: list[tuple[str, Tensor]],
+        model: Source | None,
         kvstore: Store,
         compression_params: Compression | None,
-        sparse: SparseGradients,
         timing: Timing,
         scaler: Any,
+        *,
+        sparse_parameters: SparseParameters,
+        exclude: Exclude,
+        hierarchical: bool,
+        detect_edits: bool,
     ) -> None:
-        parameters = Parameters(_trained(optimizer, named))
+        """The arguments are those of `DistributedOptimizer`."""
+        named = named_tensors(optimizer.param_groups if model is None else model)
+        sparse = SparseGradients(model, named, sparse_parameters)
+        parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
+        check_switch(detect_edits)
+        check_switch(hierarchical, "hierarchical")
         store = open_store(kvstore, for_sums=True)
         self.optimizer = optimizer
         self._named, self._parameters, self._timing, self._scaler = named, parameters, timing, scaler
@@ -55,17 +67,25 @@ class Stepping:
         self._interrupted = False
         """Whether Ctrl-C ended a step while it waited for the means."""
         self._mean_loss: MeanLoss | None = None
-        self.keys = BindingKeys(store, self._suited(compression_params))
+        compression, excludes = self._suited(compression_params), exclude is not None or bool(parameters.excluded)
+        check_settings(
+            store, "DistributedOptimizer", compression, hierarchical=hierarchical, detect_edits=detect_edits,
+            exclude=f"leaves {len(parameters.tensors)} parameters to average" if excludes else None,
+        )  # fmt: skip
+        self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
         sparse.define(parameters, parameters.tensors)
         self.keys.broadcast(parameters.tensors, parameters.sparse)
-        exchanged = {id(tensor) for tensor in parameters.tensors.values()}
-        others = {name: tensor for name, tensor in named if id(tensor) not in exchanged}
+        settled = {*parameters.names, *map(id, parameters.excluded.values())}
+        others = {name: tensor for name, tensor in named if id(tensor) not in settled}
         broadcast_tensors(store, others)
         self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
-        self.registered_state.add(optimizer, *([] if scaler is None else [scaler]))
-        self.exchange = GradientExchange(parameters, self.keys, sparse, timing, scaler)
+        shared = SharedState(optimizer, parameters) if excludes else optimizer
+        self.registered_state.add(shared, *([] if scaler is None else [scaler]))
+        if excludes:
+            self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
-        self._replicas = Replicas(store, parameters, self._frozen)
+        self._replicas = Replicas(store, parameters, self._frozen, shared, detect_edits)
+        self.exchange = self._new_exchange()
         self.registered_state.after_load(self._replicas.loaded)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
@@ -101,7 +121,10 @@ class Stepping:
             self._replicas.accept(change.defined)
             for name in change.defined:
                 self._frozen.pop(name, None)
-            self.exchange = GradientExchange(self._parameters, self.keys, self._sparse, self._timing, self._scaler)
+            self.exchange = self._new_exchange()
+
+    def _new_exchange(self) -> GradientExchange:
+        return GradientExchange(self._parameters, self.keys, self._sparse, self._replicas, self._timing, self._scaler)
 
     def _before_step(self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """A closure's gradients exist only after it ran, so it is replaced by one that waits for their means."""

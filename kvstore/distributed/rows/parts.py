@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from msgspec import structs
 
-from kvstore.distributed.key import Destination, DistKey
+from kvstore.distributed.key import Destination, DistKey, NoDestination
 from kvstore.distributed.operation import Pull, Push
 from kvstore.distributed.rows.key import RowKey
 from kvstore.errors import ProtocolError
@@ -21,6 +21,7 @@ from kvstore.optimizer.table import Selection
 from kvstore.terms import Frame
 from kvstore.values.dtypes import NDArray, from_bytes
 from kvstore.values.keys import returns_rows
+from kvstore.values.machine_sum import MachineSum
 from kvstore.values.rows import Rows, ids_to_frame, pulled_rows, put_rows, rows_from_frame, rows_to_frame
 
 _NOTHING = np.empty(0, np.uint8)
@@ -179,6 +180,8 @@ class TouchedRows(RowDestination):
 
 def destination_of(key: DistKey, outs: Sequence[Any], pushed: Sequence[Any] | None = None) -> Destination:
     """Return where a `pull` goes, or a `pushpull` whose values, as the caller gave them, are `pushed`."""
+    if pushed and isinstance(pushed[0], MachineSum) and not pushed[0].workers:
+        return NoDestination(key)
     if not isinstance(key, RowKey):
         return Destination(key, outs)
     if pushed is not None and returns_rows(key.template, pushed, outs):

@@ -23,7 +23,8 @@ from kvstore.terms import (
 class PushEntry(Entry, frozen=True):
     """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
     `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
-    `failure`: why there is no payload: the round is void, unless an earlier message brought this push."""
+    `failure`: why there is no payload: the round is void, unless an earlier message brought this push.
+    `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload."""
 
     key: Key
     chunk: Count
@@ -32,13 +33,15 @@ class PushEntry(Entry, frozen=True):
     meta: dict[str, Number | str] = {}
     whole: bool = False
     failure: Failure | None = None
+    workers: Count = 1
 
 
 class ChunkEntry(Entry, frozen=True):
     """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
     `told`: a void round after it, up to `round`, is answered by Failed.
     `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
-    `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`)."""
+    `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`).
+    `empty`: the worker only waits for the round, and the answer has no payload."""
 
     key: Key
     chunk: Count
@@ -48,6 +51,7 @@ class ChunkEntry(Entry, frozen=True):
     held: Bound = -1
     digest: str = ""
     rows: RowQuery | None = None
+    empty: bool = False
 
 
 class ValueEntry(Entry, frozen=True):

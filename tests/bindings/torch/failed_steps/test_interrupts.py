@@ -22,6 +22,7 @@ class Training:
     """`ranks` trains the same model on two ranks; rank 0 runs in the main thread, which is where Ctrl-C arrives."""
 
     def __init__(self, job: Any, regression: Any) -> None:
+        self.passes: int | None = 1
         self.job = job
         self.regression = regression
 
@@ -32,7 +33,7 @@ class Training:
         def train(store: Any) -> Any:
             net = self.regression.model()
             sgd = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
-            optimizer = DistributedOptimizer(sgd, net.named_parameters(), store)
+            optimizer = DistributedOptimizer(sgd, net.named_parameters(), store, None, self.passes)
             for step in range(4):
                 optimizer.zero_grad()
                 if store.rank == 0 and step == batch:
@@ -76,7 +77,7 @@ def test_ctrl_c_between_two_gradients_makes_the_step_void_on_all_ranks(training:
     assert "rank 0 computed gradients, but did not call step" in str(errors[0])
 
 
-def test_ctrl_c_after_the_last_gradient(training: Training) -> None:
+def test_ctrl_c_after_the_last_gradient(training: Training, caplog: pytest.LogCaptureFixture) -> None:
     """Where it is raised if the gradients are computed on a GPU: the others made that step, this rank did not."""
 
     def interrupted(net: Any, optimizer: Any) -> None:
@@ -85,7 +86,8 @@ def test_ctrl_c_after_the_last_gradient(training: Training) -> None:
 
     first, second, errors = training.ranks(interrupted)
     training.regression.check([first], second, 0.0)
-    assert [(error.rank, error.round) for error in errors] == [(0, 2)]
+    assert not errors
+    assert "rank 0 did not call step after its last backward pass, but other ranks did" in caplog.text
 
 
 def test_ctrl_c_while_a_gradient_is_pushed(training: Training, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,43 +109,40 @@ def test_ctrl_c_while_a_gradient_is_pushed(training: Training, monkeypatch: pyte
     assert [(error.rank, error.round) for error in errors] == [(0, 2)]
 
 
-def test_ctrl_c_while_a_step_waits_for_the_others(training: Training, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They make that step, so this rank makes up for it."""
+@pytest.mark.parametrize("passes", [1, None], ids=["in backward", "in step"])
+def test_ctrl_c_while_a_rank_waits_for_the_others(
+    training: Training, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, passes: int | None
+) -> None:
+    """They make that step. This rank makes up for it if it had called `step`; else all take rank 0's state."""
+    training.passes, wait = passes, Handle.wait
+
+    def interrupt(handle: Handle, timeout: float | None = None) -> Any:
+        if threading.current_thread() is threading.main_thread() and timeout is None:  # the other rank is a thread
+            monkeypatch.setattr(Handle, "wait", wait)
+            raise KeyboardInterrupt
+        return wait(handle, timeout)
 
     def interrupted(net: Any, optimizer: Any) -> None:
+        monkeypatch.setattr(Handle, "wait", interrupt)
         training.regression.loss(net, 1, 0).backward()
-        join = Handle.join
-
-        def interrupt(handle: Handle, timeout: float | None = None) -> bool:
-            if threading.current_thread() is threading.main_thread():  # the other rank waits in a thread of its own
-                monkeypatch.setattr(Handle, "join", join)
-                signal.raise_signal(signal.SIGINT)
-            return join(handle, timeout)
-
-        monkeypatch.setattr(Handle, "join", interrupt)
         optimizer.step()
 
     first, second, errors = training.ranks(interrupted)
     assert not errors
     training.regression.check([first], second, 0.0)
+    assert ("rank 0 did not call step" in caplog.text) == (passes == 1)
 
 
-def test_a_step_given_up_on_one_rank_is_left_out_on_all(make_job: Any, regression: Any) -> None:
-    """Rank 0 stops after the last layer's gradients, without Ctrl-C."""
+def test_ranks_stay_identical_if_one_skips_a_step(make_job: Any, regression: Any) -> None:
+    """Rank 1 leaves out two steps after backward, without Ctrl-C. Its momentum is repaired too."""
 
     def train(store: Any) -> Any:
         net = regression.model()
-        optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1), net.named_parameters(), store)
-        for batch in range(3):
+        optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1, momentum=0.9), net, store)
+        for batch in range(5):
             optimizer.zero_grad()
-            if batch == 1 and store.rank == 0:
-                net[2](torch.ones(16)).sum().backward()
-                continue
             regression.loss(net, batch, store.rank).backward()
-            if batch == 1:
-                with pytest.raises(KVStoreError, match="rank 0 computed gradients, but did not call step"):
-                    optimizer.step()
-            else:
+            if store.rank == 0 or batch not in (1, 2):
                 optimizer.step()
         return net
 

@@ -41,15 +41,16 @@ def weights(net):
 
 
 def train(kv, where):
+    torch.autograd.set_multithreading_enabled(False)  # the ranks must not share autograd's thread
     net, inner = model(where)
     optimizer = DistributedOptimizer(inner, net.named_parameters(), kv)
     for _ in range(2):
         optimizer.zero_grad()
         backward(net, kv)
-        optimizer.synchronize()
         clip(net)
         optimizer.step()
 
+    optimizer = DistributedOptimizer(inner, net.named_parameters(), kv, backward_passes_per_step=None)
     optimizer.zero_grad()
     backward(net, kv)
     clip(net)
@@ -57,8 +58,10 @@ def train(kv, where):
         optimizer.step()
     optimizer.zero_grad()
 
+    optimizer = DistributedOptimizer(inner, net.named_parameters(), kv)
+    # The first means have arrived by then, and this call must not pass for a change of the gradients.
+    net[0].weight.register_hook(lambda _: kv.barrier())
     backward(net, kv)
-    kv.barrier()  # the first means have arrived, and this call must not pass for a change of the gradients
     optimizer.step()
     return weights(net)
 

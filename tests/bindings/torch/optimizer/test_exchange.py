@@ -11,6 +11,8 @@ from kvstore.errors import ConfigError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
 from kvstore.bindings.torch.exchange import FUSED  # noqa: E402
 
@@ -19,22 +21,32 @@ def sgd(parameters: Any) -> Any:
     return torch.optim.SGD(parameters, 0.1, momentum=0.9)
 
 
-def test_clipping_without_synchronize_is_an_error(regression: Any) -> None:
-    """The means would take the place of what was clipped, or not, by chance."""
+def test_a_gradient_that_a_hook_changes_in_flight_is_an_error(regression: Any) -> None:
+    """The mean would take the place of what was clipped, or not, by chance."""
     net = regression.model()
     optimizer = DistributedOptimizer(sgd(net.parameters()), net.named_parameters(), "device")
     before = net[0].weight.detach().clone()
+    net[2].bias.register_post_accumulate_grad_hook(lambda weight: weight.grad.clamp_(-1e-6, 1e-6) is None or None)
     regression.loss(net, 0).backward()
-    torch.nn.utils.clip_grad_norm_(net.parameters(), 1e-6)
-    with pytest.raises(ConfigError, match=r"'2\.\w+' was modified before it was averaged .* call synchronize\(\)"):
+    with pytest.raises(ConfigError, match=r"'2\.bias' was modified before it was averaged"):
+        optimizer.step()
+    with pytest.raises(ConfigError, match=r"call synchronize\(\) first"), optimizer.skip_synchronize():
         optimizer.step()
     assert torch.equal(net[0].weight, before)
-    optimizer.zero_grad()
-    regression.loss(net, 0).backward()
-    optimizer.synchronize()
-    torch.nn.utils.clip_grad_norm_(net.parameters(), 1e-6)
-    optimizer.step()
-    assert 0 < float((net[0].weight - before).detach().norm()) < 1e-6
+
+
+def test_a_layer_that_is_used_in_two_reentrant_checkpoints_needs_two_passes() -> None:
+    def backward(passes: int) -> Any:
+        layer = torch.nn.Linear(1, 1, bias=False)
+        optimizer = DistributedOptimizer(sgd(layer.parameters()), layer, "device", None, passes)
+        inputs = torch.ones(1, requires_grad=True)
+        sum(checkpoint(layer, inputs, use_reentrant=True) for _ in range(2)).backward()
+        optimizer.step()
+        return layer.weight.grad.item()
+
+    with pytest.raises(ConfigError, match=r"'weight' was computed 2 times.*backward_passes_per_step=2"):
+        backward(1)
+    assert backward(2) == 2
 
 
 def test_gradients_may_lie_in_one_buffer() -> None:
@@ -52,12 +64,18 @@ def test_gradients_of_another_device_that_come_while_some_are_encoded(
     """Autograd runs a thread per device; here the second one does all of its work while the first is in the store."""
     first, second = (torch.nn.Parameter(torch.ones(size)) for size in (FUSED, 10))
     optimizer = DistributedOptimizer(torch.optim.SGD([first, second], 1.0), None, "device")
-    exchange, calls, loss = optimizer.kvstore.pushpull_async, [], second.sum()
+    exchange, calls = optimizer.kvstore.pushpull_async, []
+
+    def on_the_other_device() -> None:
+        second.grad = torch.ones(10)
+        with monkeypatch.context() as patch:  # it belongs to the first thread's backward pass
+            patch.setattr("kvstore.bindings.torch.exchange.after_backward", lambda _: None)
+            optimizer._stepping.exchange._accumulated("parameter.1")
 
     def encode(key: Any, value: Any, out: Any, priority: int) -> Any:
         calls.append(key)
         if len(calls) == 1:
-            other = threading.Thread(target=loss.backward)
+            other = threading.Thread(target=on_the_other_device)
             other.start()
             other.join()
         return exchange(key, value, out=out, priority=priority)

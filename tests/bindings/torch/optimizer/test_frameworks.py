@@ -20,10 +20,10 @@ def compared(train, cases):
             net = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh(), torch.nn.Linear(8, 8))
             data = torch.randn(7, 4, 8)[:, slice(None) if rank is None else slice(rank, None, 2)]
             start = torch.nn.utils.parameters_to_vector(net.parameters()).detach()
-            before = sum(key["pushes"] for key in store.stats()["keys"].values())
+            before = sum(key["pushes"] for name, key in store.stats()["keys"].items() if "flags" not in name)
             train(net, data, rank is not None, **case)
             progress.append(torch.nn.utils.parameters_to_vector(net.parameters()).detach() - start)
-        pushes = sum(key["pushes"] for key in store.stats()["keys"].values()) - before
+        pushes = sum(key["pushes"] for name, key in store.stats()["keys"].items() if "flags" not in name) - before
         found[name] = [float((progress[1] - progress[0]).norm() / progress[0].norm()), pushes / 4]
     return found
 

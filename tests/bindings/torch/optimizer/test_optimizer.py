@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from typing import Any
 
 import pytest
@@ -67,32 +66,68 @@ def test_gradients_of_several_passes_leave_once_together(
     regression.check(make_job(2, 1, average=True).parallel(train), alone)
 
 
-def test_settings_are_read_and_changed_while_gradients_are_under_way(make_job: Any, regression: Any) -> None:
-    """Rank 1 computes no gradient before rank 0 has done so: whoever waited for means would wait in vain."""
-    changed = threading.Event()
+@pytest.mark.parametrize("passes", [1, 2])
+def test_clipping_and_accumulation_need_no_further_call(make_job: Any, regression: Any, passes: int) -> None:
+    """With 1, each of the two passes of a step is averaged, as under DDP without no_sync."""
+
+    def steps(net: Any, optimizer: Any, rank: int | None) -> Any:
+        for batch in range(0, 6, 2):
+            optimizer.zero_grad()
+            regression.loss(net, batch, rank).backward()
+            regression.loss(net, batch + 1, rank).backward()
+            assert torch.nn.utils.clip_grad_norm_(net.parameters(), 0.1) > 0.1
+            optimizer.step()
+        return net
 
     def train(store: Any) -> Any:
-        net = regression.model()
-        optimizer = DistributedOptimizer(sgd(net.parameters()), net.named_parameters(), store)
-        if store.rank == 1:
-            assert changed.wait(30)
-        regression.loss(net, 0, store.rank).backward()
-        optimizer.param_groups[0]["lr"] *= 0.5
-        assert optimizer.param_groups[0]["lr"] == 0.05
-        changed.set()
-        gradients = [weight.grad.clone() for weight in optimizer.param_groups[0]["params"]]
+        net = regression.model(store.rank)
+        steps(net, DistributedOptimizer(sgd(net.parameters()), net, store, None, passes), store.rank)
+        assert store.round == 6 // passes
+        return net
+
+    alone = regression.model()
+    regression.check(make_job(2, 1).parallel(train), steps(alone, sgd(alone.parameters()), None))
+
+
+def test_two_optimizers_on_one_model_whose_gradients_come_in_different_orders(make_job: Any) -> None:
+    def train(store: Any) -> Any:
+        weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+        optimizers = [DistributedOptimizer(torch.optim.SGD([weight], 1.0), None, store) for weight in weights]
+        first, second = weights[:: -1 if store.rank else 1]
+        (first * 2 + second * 4).backward()
+        gradients = [weight.grad.item() for weight in weights]
+        for optimizer in optimizers:
+            optimizer.step()
+        return gradients
+
+    assert make_job(2, 1).parallel(train) == [[3, 3]] * 2
+
+
+def test_a_parameter_that_no_rank_uses_is_left_alone(make_job: Any) -> None:
+    """Expert 0 is used by all ranks, expert 1 by one, and expert 2 only in the first step."""
+
+    def train(store: Any) -> Any:
+        experts = torch.nn.ParameterList(torch.ones(1) for _ in range(3))
+        optimizer = DistributedOptimizer(torch.optim.SGD(experts, 0.25, weight_decay=1.0), experts, store)
+        for used in ([0, 1, 2], [0, store.rank]):
+            optimizer.zero_grad()
+            sum(experts[number] for number in set(used)).backward()
+            optimizer.step()
+        return [expert.item() for expert in experts], experts[2].grad
+
+    assert make_job(2, 1).parallel(train) == [([0.125, 0.25, 0.5], None)] * 2
+
+
+def test_a_gradient_that_is_assigned_after_backward_is_averaged(make_job: Any) -> None:
+    def train(store: Any) -> Any:
+        weights = torch.nn.ParameterList(torch.zeros(1) for _ in range(2))
+        optimizer = DistributedOptimizer(torch.optim.SGD(weights, 1.0), weights, store)
+        (weights[0] * store.rank).backward()
+        weights[1].grad = torch.full((1,), 4.0 * store.rank)
         optimizer.step()
-        return net, gradients
+        return [weight.item() for weight in weights]
 
-    def halved(parameters: Any) -> Any:
-        return torch.optim.SGD(parameters, 0.05, momentum=0.9)
-
-    alone = regression.trained_alone(halved, steps=1)
-    results = make_job(2, 2).parallel(train)
-    regression.check([net for net, _ in results], alone)
-    for _, gradients in results:
-        for gradient, weight in zip(gradients, alone.parameters(), strict=True):
-            torch.testing.assert_close(gradient, weight.grad)
+    assert make_job(2, 1).parallel(train) == [[-0.5, -2]] * 2
 
 
 def test_gradients_leave_during_backward_the_front_layers_with_priority(
@@ -122,8 +157,8 @@ def test_gradients_leave_during_backward_the_front_layers_with_priority(
         "0.weight": 0, "0.bias": -1, "2.weight": -2, "2.bias": -3,
     }  # fmt: skip
     assert {key[0] for key, _ in one_by_one[: one_by_one.index(([], 0))]} >= {"2.weight", "2.bias"}
-    assert len(one_by_one[one_by_one.index(([], 1)) :]) == 2, "the last one leaves in step: until then others wait"
-    assert sent(17) == [(["2.bias", "2.weight"], -2), ([], 0), ([], 1), (["0.bias", "0.weight"], 0)]
+    assert one_by_one[-1] == ([], 1), "nothing is left for step"
+    assert sent(17) == [(["2.bias", "2.weight"], -2), ([], 0), (["0.bias", "0.weight"], 0), ([], 1)]
 
 
 def test_an_error_is_raised_once_all_exchanges_have_ended(regression: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +176,7 @@ def test_an_error_is_raised_once_all_exchanges_have_ended(regression: Any, monke
     regression.loss(net, 0).backward()
     with pytest.raises(RuntimeError, match="out of memory"):
         optimizer.step()
-    assert len(awaited) == 4
+    assert len(set(awaited)) == 4
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float64"])
@@ -172,8 +207,6 @@ def test_clipping_as_horovods_users_do(make_job: Any, regression: Any) -> None:
         optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 1.0), None, store)
         start = torch.nn.utils.parameters_to_vector(net.parameters()).detach().clone()
         regression.loss(net, 0, store.rank).backward()
-        with pytest.raises(ConfigError, match=r"call synchronize\(\) first"), optimizer.skip_synchronize():
-            optimizer.step()
         optimizer.synchronize()
         torch.nn.utils.clip_grad_norm_(net.parameters(), 0.01)
         with optimizer.skip_synchronize():
@@ -243,17 +276,6 @@ def test_state_is_that_of_the_optimizer(regression: Any) -> None:
     assert "kvstore='device'" in repr(optimizer)
     with pytest.raises(AttributeError, match="nonsense"):
         _ = optimizer.nonsense
-
-
-def test_a_second_pass_needs_to_be_announced(regression: Any) -> None:
-    net = regression.model()
-    optimizer = DistributedOptimizer(sgd(net.parameters()), net.named_parameters(), "device")
-    regression.loss(net, 0).backward()
-    with pytest.raises(ConfigError, match=r"parameter '2\.\w+' was computed 2 times.*backward_passes_per_step=2"):
-        regression.loss(net, 1).backward()
-    optimizer.zero_grad()
-    regression.loss(net, 1).backward()
-    optimizer.step()
 
 
 def test_r57_two_networks_that_play_against_each_other(make_job: Any, regression: Any) -> None:

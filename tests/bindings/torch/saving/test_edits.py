@@ -299,20 +299,74 @@ def test_a_load_on_rank_0_alone_reaches_all_where_servers_hold_the_weights(make_
         assert (weight - model(1)[2].weight).norm() < 0.05 * weight.norm()
 
 
-@pytest.mark.parametrize(("binding", "frozen"), [("DistributedOptimizer", []), ("Trainer", []), ("LocalSteps", [3])])
-def test_a_load_on_one_rank_is_refused_where_they_do_not(make_job, binding, frozen):
+@pytest.mark.parametrize("editing", [0, 1])
+@pytest.mark.parametrize("binding", ["DistributedOptimizer", "Trainer"])
+def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, editing, caplog):
     def train(store):
-        run = Run(binding, store, frozen).train(3)
-        if store.rank == 0:
+        run = Run(binding, store).train(3)
+        if store.rank == editing:
             load(run)
-        elif binding == "LocalSteps":
-            return store.close()
-        run.train(1)
-        return store.close()
+        return run.train(2).net[2].weight.detach()
 
-    error, _ = make_job(2, 1).errors(train)
-    assert isinstance(error, ConfigError)
-    assert "not all ranks did: make the change on every rank, or call broadcast_parameters" in str(error)
+    first, second = make_job(2, 1).parallel(train)
+    assert_same(first, second)
+    assert (first - model(1 - editing)[2].weight).norm() < 0.1 * first.norm()
+    assert [text.startswith(f"rank {editing} changed '0.weight'") for text in warnings_in(caplog)] == [True]
+
+
+@pytest.mark.parametrize("binding", ["DistributedOptimizer", "servers"])
+def test_a_frozen_layer_that_one_rank_edits_becomes_that_of_rank_0(make_job, binding):
+    def train(store):
+        run = Run(binding, store, frozen=[3])
+        run.net[3].weight.data *= 1 + store.rank
+        return run.train(2).net[3].weight.detach()
+
+    assert_same(make_job(2, 1).parallel(train), [model()[3].weight.detach()] * 2)
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_an_embedding_with_max_norm_is_no_edit(make_job, sparse, caplog):
+    """Each rank renormalizes the row that it looks up, and keeps that, as under DDP."""
+
+    def train(store):
+        table = nn.Embedding.from_pretrained(torch.full((2, 1), 5.0), freeze=False, max_norm=1.0, sparse=sparse)
+        optimizer = DistributedOptimizer(
+            torch.optim.SGD(table.parameters(), 0.25), table.named_parameters(), store,
+            sparse_parameters="weight" if sparse else None,
+        )  # fmt: skip
+        for _ in range(4):
+            optimizer.zero_grad()
+            table(torch.tensor([store.rank])).sum().backward()
+            optimizer.step()
+        return table.weight.detach().flatten().tolist()
+
+    assert make_job(2, 1).parallel(train) == [pytest.approx([0.5, 4.5]), pytest.approx([4.5, 0.5])]
+    assert warnings_in(caplog) == []
+
+
+def test_buffers_can_be_resized_after_they_were_broadcast(make_job):
+    def train(store):
+        net = nn.Linear(1, 1)
+        net.register_buffer("scale", torch.ones(1))
+        DistributedOptimizer(torch.optim.SGD(net.parameters()), net, store)
+        return net.scale.resize_(100).numel()
+
+    assert make_job(2, 1).parallel(train) == [100, 100]
+
+
+@pytest.mark.parametrize("optimizer", [None, torch.optim.SGD, "sgd"])
+def test_without_edit_detection_no_weight_is_fingerprinted(make_job, monkeypatch, optimizer):
+    monkeypatch.setattr("kvstore.bindings.torch.edits.fingerprint", None)
+
+    def train(store):
+        run = Run(frozen=[3])
+        if optimizer is None:
+            run.optimizer = DistributedOptimizer(run.optimizer, run.net, store, detect_edits=False)
+        else:
+            run.trainer = Trainer(run.net, optimizer, {"lr": RATE}, store, detect_edits=False)
+        return run.train(2).weights()
+
+    assert_same(make_job(2, 1).parallel(train), [Run(frozen=[3]).train(2).weights()] * 2, 1e-6)
 
 
 def test_add_param_group_of_a_distributed_optimizer(make_job):

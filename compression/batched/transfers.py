@@ -1,0 +1,34 @@
+"""Copies many tensors between a PyTorch device and the host, with at most one wait for the device."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+
+def host_like(tensor: Tensor) -> Tensor:
+    """Return a new contiguous host tensor. For CUDA it is pinned, which lets copies run asynchronously."""
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
+
+
+def to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors on the host. Only each device's last copy blocks; the others precede it on its stream."""
+    last = {tensor.device: place for place, tensor in enumerate(tensors) if tensor.numel()}
+    return [
+        tensor
+        if tensor.is_cpu
+        else host_like(tensor).copy_(tensor.detach(), _is_asynchronous(tensor) and place != last.get(tensor.device))
+        for place, tensor in enumerate(tensors)
+    ]
+
+
+def copy_to_device(target: Tensor, source: Tensor) -> Tensor:
+    """Queue a copy from the host, and return `target`. A pinned `source` may be freed, but not changed, afterwards."""
+    return target.copy_(source, _is_asynchronous(target))
+
+
+def _is_asynchronous(tensor: Tensor) -> bool:
+    """MPS does not keep the host memory of an asynchronous copy alive."""
+    return not tensor.is_mps

@@ -1,0 +1,8 @@
+"""The hierarchical all-reduce through servers: a machine's workers sum among themselves, and cross the slow link once.
+
+| file | job |
+|---|---|
+| `all_reduce` | gives each key an owner on the machine, which sums, pushes, pulls and passes the result on |
+| `peers` | finds the other workers of the machine, and carries arrays between them |
+| `identical` | notices workers that compute the same gradients |
+"""

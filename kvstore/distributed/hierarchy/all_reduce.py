@@ -1,0 +1,342 @@
+"""Sums gradients within a machine, so that each key crosses the link to the servers once per machine.
+
+Each key has one owner on each machine. Say that ranks 0 and 1 share a machine, and that rank 0 owns key 'w':
+
+    rank 1                          rank 0                                    servers
+    empty pushpull of 'w' ──────────────────────────────────────────────────▶ count rank 1 in
+    gradient, uncompressed ───────▶ add in rank order, encode, pushpull ────▶ sum over machines
+    result, uncompressed ◀───────── decode ◀───────────────────────────────── result
+
+Every rank remains a worker of the store, with a push and a pull of each key in each round. So the servers notice lost
+and late workers, abort rounds and time checkpoints as in any job, and machines need not agree on owners or sizes.
+
+A call never waits for a peer, since ranks may produce their gradients in different orders. Its later steps run in
+`advance`, in the thread of a caller, which may use a device. Only results are passed on by the store's thread.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+import weakref
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from kvstore.compression.conversions import saturated
+from kvstore.compression.registry import codec_class
+from kvstore.distributed.hierarchy.identical import IdenticalGradients
+from kvstore.distributed.hierarchy.peers import Peers, connect
+from kvstore.distributed.store import DistStore
+from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError
+from kvstore.machines.handle import Handle
+from kvstore.machines.interrupts import held, interruptible
+from kvstore.parameters import convert_timeout
+from kvstore.terms import Failure, Key, Role
+from kvstore.values.arrays import host_view, sum_in_order, write_into
+from kvstore.values.dtypes import NDArray
+from kvstore.values.machine_sum import MachineSum
+
+POLL_SECONDS = 0.2
+"""How often a waiting caller checks deadlines and the job's membership."""
+
+Place: TypeAlias = Callable[[Key, NDArray], Any]
+"""Returns a machine's sum on the device that is to encode it."""
+Steps: TypeAlias = Generator[set[int], None, None]
+"""Yields whenever it has to wait: for these peers, or with an empty set for the store, which has its own deadlines."""
+
+
+def find_hierarchy(store: DistStore, machine: str) -> Hierarchy | None:
+    """Connect the workers that pass the same `machine` on this host. Every worker calls it at the same point.
+
+    Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
+    machine, has no rounds, or continues without lost workers.
+    """
+    member = store._member
+    if store.num_workers < 3 or member.min_workers or not store.type.endswith("_sync"):
+        return None
+    barrier = partial(store.agree, "finding the workers of each machine", "")
+    peers = connect(f"{member.job} {machine}", store.rank, store.num_workers, barrier, store._config.timeout)
+    return None if peers is None else Hierarchy(store, peers)
+
+
+class Hierarchy:
+    """One worker's part in the all-reduces of its machine. All its workers make the same calls for each key."""
+
+    def __init__(self, store: DistStore, peers: Peers) -> None:
+        self._store: DistStore = weakref.proxy(store)
+        self._rank, self._peers = store.rank, peers
+        weakref.finalize(store, peers.close, os.getpid()).atexit = False
+        self._others = [rank for rank in peers.ranks if rank != store.rank]
+        self._owners: dict[Key, int] = {}
+        self._owned_elements = dict.fromkeys(peers.ranks, 0)
+        self._rounds: Counter[Key] = Counter()
+        self._identical = IdenticalGradients(store.rank)
+        self._lock = threading.RLock()
+        self._running: list[Reduction] = []
+
+    def assign(self, sizes: Mapping[Key, int]) -> None:
+        """Give each new key to the worker that owns the fewest elements so far."""
+        for key, elements in sizes.items():
+            if key not in self._owners:
+                owner = self._owners[key] = min(self._owned_elements, key=self._owned_elements.__getitem__)
+                self._owned_elements[owner] += elements
+
+    def covers(self, key: Key) -> bool:
+        """Whether a key has an owner. Not under a codec such as ef21, whose state on the servers is for each worker."""
+        policy = self._store._settings.compression
+        if key not in self._owners or policy is None:
+            return key in self._owners
+        stored = self._store._keys[key]
+        return not codec_class(policy.params_for(key, stored.elements, stored.dtype).type).accumulates
+
+    def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
+        """Like `pushpull_async`. Values of keys that it `covers`, and all outs, must be in host memory."""
+        reduction = Reduction(self)
+        reduction.steps = self._reduce(values, outs, priority, place, reduction.parts)
+        with held(), self._lock:
+            self._running.append(reduction)
+            self.advance()
+        return reduction
+
+    def leave_out(self, keys: Iterable[Key]) -> None:
+        """Tell the owners not to wait for this worker, which has aborted the next round of these keys."""
+        with self._lock:
+            for key in filter(self.covers, keys):
+                self._rounds[key] += 1
+                if self._owners[key] != self._rank:
+                    self._peers.send(self._owners[key], key, self._rounds[key], None)
+
+    def advance(self) -> None:
+        """Take all steps that need no waiting."""
+        with held(), self._lock:
+            for reduction in self._running:
+                reduction.resume()
+            self._running = [reduction for reduction in self._running if not reduction.done()]
+
+    def run(self, reduction: Reduction, timeout: float | None) -> None:
+        """Advance all reductions until this one is done, for at most `timeout` seconds. Ctrl-C ends only a wait."""
+        started, store = time.monotonic(), self._store
+        end = math.inf if timeout is None else started + timeout
+        with held():
+            while True:
+                changes = self._peers.changes
+                self._peers.disconnect(set(self._others).difference(store.workers))
+                self.advance()
+                now = time.monotonic()
+                if reduction.done() or now >= end:
+                    return
+                since = max(started, reduction.awaited_since)
+                if reduction.awaited and now > max(since + store._config.timeout, store._calls._extended_until()):
+                    self.cancel(reduction, self._timed_out(reduction.awaited, now - since))
+                    return
+                with interruptible():
+                    self._peers.wait(changes, min(POLL_SECONDS, end - now))
+
+    def cancel(self, reduction: Reduction, error: KVStoreError) -> None:
+        """End a reduction with this error. It no longer writes to the caller's arrays afterwards."""
+        with held(), self._lock:
+            reduction.steps.close()
+            reduction.fail(error)
+
+    def _timed_out(self, awaited: set[int], seconds: float) -> OperationTimeoutError:
+        return OperationTimeoutError(
+            f"rank {self._rank} waited {seconds:.1f} s for rank {', '.join(map(str, sorted(awaited)))} of its machine "
+            "to exchange gradients: all workers must run the same number of steps (KVSTORE_TIMEOUT sets the limit, "
+            "and KVSTORE_PEER_TIMEOUT that for a busy worker)",
+            rank=self._rank,
+        )
+
+    def _reduce(
+        self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place, parts: list[Handle]
+    ) -> Steps:
+        """The steps of one call. `parts` collects the calls of the store that it makes."""
+
+        def start(pushed: Mapping[Key, Any], targets: list[Any] | None) -> Handle:
+            try:
+                part = self._store.pushpull_async([*pushed], [*pushed.values()], targets, priority)
+            except Exception as error:  # raised at the end, since the peers need the other steps
+                part = Handle("pushpull")
+                part.fail(error)
+            part.add_done_callback(lambda _: self._peers.notify())
+            parts.append(part)
+            return part
+
+        arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
+        self._rounds.update(arrays.keys())
+        rounds = {key: self._rounds[key] for key in arrays}
+        owned = {key: array for key, array in arrays.items() if self._owners[key] == self._rank}
+        foreign = {key: MachineSum(array, 0) for key, array in arrays.items() if key not in owned}
+        totals: dict[Key, NDArray] = {}
+        try:
+            if foreign:
+                start(foreign, None)
+            for key, empty in foreign.items():
+                self._peers.send(self._owners[key], key, rounds[key], _with_residual(empty))
+            if direct := {key: value for key, value in values.items() if key not in arrays}:
+                start(direct, [outs[key] for key in direct])
+            if owned:
+                yield from self._reduce_owned(owned, rounds, totals, start, place)
+            while not all(part.done() for part in parts):
+                yield set()
+        except GeneratorExit:
+            for part in parts:
+                part.give_up()
+            raise
+        _raise_worst(parts)
+        yield from self._until_received([(self._owners[key], key, rounds[key]) for key in foreign])
+        totals |= {key: self._result(key, rounds[key]).view(arrays[key].dtype) for key in foreign}
+        for key, total in totals.items():
+            write_into(outs[key], total, key)
+        while peers := self._peers.sending_to():  # the process may exit next
+            yield peers
+
+    def _reduce_owned(
+        self,
+        owned: Mapping[Key, NDArray],
+        rounds: Mapping[Key, int],
+        totals: dict[Key, NDArray],
+        start: Callable[[Mapping[Key, Any], list[Any] | None], Handle],
+        place: Place,
+    ) -> Steps:
+        """Sum these keys, exchange them with the servers into `totals`, and queue the results for the peers."""
+        empty = {key: MachineSum(array, 0) for key, array in owned.items()}
+        try:
+            yield from self._until_received([(peer, key, rounds[key]) for key in owned for peer in self._others])
+        except GeneratorExit:  # the other workers need not wait: the servers abort a round that lacks gradients
+            start(empty, None)
+            raise
+        sums = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
+        totals |= {key: total for key, total in sums.items() if total is not None}
+        if incomplete := {key: value for key, value in empty.items() if key not in totals}:
+            start(incomplete, None)  # a peer has aborted the round or exited, and the servers tell all ranks which
+        if not totals:
+            return
+        passed_on = threading.Event()
+
+        def pass_on(handle: Handle) -> None:
+            failure = None if (error := _error_of(handle)) is None else Failure.of(error)
+            for key, total in totals.items():
+                for peer in self._others:
+                    self._peers.send(peer, key, rounds[key], None if failure else total, failure)
+            passed_on.set()
+            self._peers.notify()
+
+        pushed = {key: MachineSum(place(key, total), len(self._peers.ranks)) for key, total in totals.items()}
+        start(pushed, [*totals.values()]).add_done_callback(pass_on)
+        del pushed
+        while not passed_on.is_set():
+            yield set()
+
+    def _until_received(self, messages: list[tuple[int, Key, int]]) -> Steps:
+        while messages := [message for message in messages if not self._peers.has(*message)]:
+            yield {peer for peer, _, _ in messages}
+
+    def _sum(self, key: Key, round: int, own: NDArray) -> NDArray | None:
+        """Return the machine's sum as a new array; None if a gradient is missing."""
+        gradients = {self._rank: own.reshape(-1)}
+        for peer in self._others:
+            if (data := self._peers.take(peer, key, round).data) is not None:
+                gradients[peer] = data.view(own.dtype)
+        if len(gradients) < len(self._peers.ranks):
+            return None
+        if round == 1:
+            self._identical.compare(gradients)
+        else:
+            self._identical.conclude()
+        with np.errstate(all="ignore"):  # infinity and NaN are the store's to judge
+            total = sum_in_order([gradients[rank] for rank in self._peers.ranks], own.dtype)
+            result: NDArray = total.astype(own.dtype, copy=False).reshape(own.shape)
+        return result
+
+    def _result(self, key: Key, round: int) -> NDArray:
+        owner = self._owners[key]
+        data, failure = self._peers.take(owner, key, round)
+        if failure is not None:
+            raise failure.to_error()
+        if data is None:
+            text = f"worker {owner} exited before it passed the sum of key {key!r} on to rank {self._rank}"
+            raise PeerLostError(text, role=Role.WORKER.value, rank=owner, key=key)
+        return data
+
+
+class Reduction(Handle):
+    """The handle of `Hierarchy.all_reduce`. It completes only while some caller waits, or calls `advance`."""
+
+    steps: Steps
+
+    def __init__(self, hierarchy: Hierarchy) -> None:
+        super().__init__("exchange of gradients")
+        self._hierarchy = hierarchy
+        self._claimed = False
+        self.parts: list[Handle] = []
+        self.awaited: set[int] = set()
+        self.awaited_since = 0.0
+
+    def resume(self) -> None:
+        """Take the next steps, if it is not done."""
+        if self.done():
+            return
+        try:
+            awaited = next(self.steps)
+        except StopIteration:
+            self.resolve(None)
+        except Exception as error:  # it surfaces in `wait`
+            self.fail(error)
+        else:
+            if awaited != self.awaited:
+                self.awaited, self.awaited_since = awaited, time.monotonic()
+
+    def join(self, timeout: float | None = None) -> bool:
+        if not self.done():
+            self._hierarchy.run(self, timeout)
+        return self.done()
+
+    def wait(self, timeout: float | str | timedelta | None = None) -> Any:
+        seconds, started = convert_timeout(timeout, "wait"), time.perf_counter()
+        try:
+            self.join(seconds)
+        except BaseException:
+            self.give_up()
+            raise
+        if self.parts and (count_wait := self.parts[-1].on_waited) is not None:
+            count_wait(time.perf_counter() - started)
+        if not self.done():
+            raise OperationTimeoutError(f"{self.what} did not complete within {seconds} s; you can wait again")
+        return self._outcome()
+
+    def claim(self) -> None:
+        self._claimed = True
+
+    def give_up(self) -> None:
+        if not self._claimed:
+            self._hierarchy.cancel(self, KVStoreError(f"{self.what} was interrupted"))
+
+
+def _with_residual(empty: MachineSum) -> NDArray:
+    """Add the error feedback that this worker has from a checkpoint in which keys had other owners, or none."""
+    gradient: NDArray = empty.array
+    if empty.residual is None:
+        return gradient
+    total: NDArray = saturated(gradient.reshape(-1) + empty.residual, gradient.dtype)
+    return total
+
+
+def _error_of(handle: Handle) -> Exception | None:
+    try:
+        handle._outcome()
+    except Exception as error:
+        return error
+    return None
+
+
+def _raise_worst(parts: Iterable[Handle]) -> None:
+    """Raise an error that ends the job if there is one, else that of an aborted round."""
+    if failed := [part for part in parts if not part.succeeded()]:
+        min(failed, key=lambda part: getattr(_error_of(part), "round", None) is not None)._outcome()

@@ -1,0 +1,220 @@
+"""Connects the workers of one machine by Unix sockets, and carries arrays between them.
+
+Each worker listens on a name in Linux's abstract namespace, made of the job, the machine and its rank. It then dials
+the names of all other ranks. Those that answer are on its machine, so nothing has to be gathered. Only processes of
+the same user are accepted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import socket
+import struct
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from queue import SimpleQueue
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from kvstore.errors import JoinError, KVStoreError
+from kvstore.terms import Failure, Key
+from kvstore.values.dtypes import NDArray, as_bytes_view
+
+_NUMBER = struct.Struct("<I")
+_CREDENTIALS = struct.Struct("iII")  # struct ucred of unix(7): process, user, group
+_BUFFER_BYTES = 4 << 20
+
+
+class _Header(msgspec.Struct, array_like=True):
+    key: Key
+    round: int
+    nbytes: int | None
+    failure: Failure | None
+
+
+class Message(NamedTuple):
+    """The bytes of a gradient or a result. `data` is None if the sender has none, and `failure` may say why."""
+
+    data: NDArray | None = None
+    failure: Failure | None = None
+
+
+class Peers:
+    """The connections to the other workers of this machine. Thread-safe; `send` and `take` never block.
+
+    Each connection has one direction and one thread, so a worker receives while it computes.
+    """
+
+    def __init__(self, rank: int, outgoing: dict[int, socket.socket], incoming: dict[int, socket.socket]) -> None:
+        self.ranks = sorted([rank, *outgoing])
+        self._outgoing, self._incoming = outgoing, incoming
+        self._changed = threading.Condition()
+        self.changes = 0
+        """Counts arrivals, departures and calls of `notify`."""
+        self._inbox: defaultdict[tuple[int, Key], dict[int, Message]] = defaultdict(dict)
+        self._ended: set[int] = set()
+        self._unsent: Counter[int] = Counter()
+        self._queues: dict[int, SimpleQueue[tuple[_Header, NDArray | None] | None]] = {}
+        for peer in outgoing:
+            self._queues[peer] = SimpleQueue()
+            for serve in (self._write, self._read):
+                threading.Thread(target=serve, args=(peer,), name=f"gradkv peer {peer}", daemon=True).start()
+
+    def send(self, peer: int, key: Key, round: int, array: NDArray | None, failure: Failure | None = None) -> None:
+        """Queue a contiguous array, which must not change until it is sent. It is dropped if the peer has exited."""
+        with self._changed:
+            self._unsent[peer] += 1
+        self._queues[peer].put((_Header(key, round, None if array is None else array.nbytes, failure), array))
+
+    def has(self, peer: int, key: Key, round: int) -> bool:
+        """Whether this message has arrived, or never will."""
+        with self._changed:
+            return round in self._inbox[peer, key] or peer in self._ended
+
+    def take(self, peer: int, key: Key, round: int) -> Message:
+        """Return a message, and drop those of earlier rounds. It is empty if it has not arrived."""
+        with self._changed:
+            rounds = self._inbox[peer, key]
+            self._inbox[peer, key] = {number: message for number, message in rounds.items() if number > round}
+            return rounds.get(round, Message())
+
+    def sending_to(self) -> set[int]:
+        """Return the peers for which messages are queued."""
+        with self._changed:
+            return set(+self._unsent)
+
+    def notify(self) -> None:
+        with self._changed:
+            self.changes += 1
+            self._changed.notify_all()
+
+    def wait(self, changes: int, timeout: float) -> None:
+        """Wait until `changes` is no longer current, for at most `timeout` seconds."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.changes != changes, timeout)
+
+    def disconnect(self, peers: Iterable[int]) -> None:
+        """End the connections to these peers. What they have sent is still received."""
+        for peer in self._outgoing.keys() & peers:
+            for connection in (self._outgoing[peer], self._incoming[peer]):
+                with contextlib.suppress(OSError):  # its thread has closed it
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    def close(self, process: int) -> None:
+        """End all threads, unless this is a forked child of `process`: it shares the sockets."""
+        if os.getpid() == process:
+            self.disconnect(self.ranks)
+            for queue in self._queues.values():
+                queue.put(None)
+
+    def _write(self, peer: int) -> None:
+        with self._outgoing[peer] as connection:
+            while (item := self._queues[peer].get()) is not None:
+                header = msgspec.msgpack.encode(item[0])
+                with contextlib.suppress(OSError):  # the peer has exited, which the store reports
+                    connection.sendall(_NUMBER.pack(len(header)) + header, socket.MSG_NOSIGNAL)
+                    if item[1] is not None:
+                        connection.sendall(as_bytes_view(item[1]), socket.MSG_NOSIGNAL)
+                del item
+                with self._changed:
+                    self._unsent[peer] -= 1
+                    self.notify()
+
+    def _read(self, peer: int) -> None:
+        try:
+            with self._incoming[peer] as connection, contextlib.suppress(OSError):
+                while True:
+                    self._read_message(peer, connection)
+        finally:
+            with self._changed:
+                self._ended.add(peer)
+                self.notify()
+
+    def _read_message(self, peer: int, connection: socket.socket) -> None:
+        header = msgspec.msgpack.decode(_received(connection, _received_number(connection)).data, type=_Header)
+        data = None if header.nbytes is None else _received(connection, header.nbytes)
+        with self._changed:
+            self._inbox[peer, header.key][header.round] = Message(data, header.failure)
+            self.notify()
+
+
+def connect(name: str, rank: int, num_workers: int, barrier: Callable[[], None], timeout: float) -> Peers | None:
+    """Connect the workers that pass the same `name` on this host. Return None if that is this one alone, or all.
+
+    Every worker of the job calls it. Raises as `barrier`, and JoinError if a peer does not connect in time.
+    """
+    if not hasattr(socket, "SO_PEERCRED"):  # abstract names, too, exist only on Linux
+        barrier()
+        return None
+    prefix = f"\0gradkv-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"
+    with socket.socket(socket.AF_UNIX) as listener, contextlib.ExitStack() as unless_used:
+        listener.settimeout(timeout)
+        try:
+            listener.bind(f"{prefix}{rank}")
+            listener.listen(num_workers)
+            barrier()
+            outgoing = {
+                peer: unless_used.enter_context(connection)
+                for peer in range(num_workers)
+                if peer != rank and (connection := _dial(f"{prefix}{peer}", rank, timeout)) is not None
+            }
+            incoming: dict[int, socket.socket] = {}
+            while outgoing.keys() - incoming.keys():
+                connection = unless_used.enter_context(listener.accept()[0])
+                if _is_own_user(connection):
+                    connection.settimeout(timeout)
+                    incoming[_received_number(connection)] = connection
+                    connection.settimeout(None)
+        except KVStoreError:  # some are OSErrors too
+            raise
+        except OSError as error:
+            raise JoinError(
+                f"rank {rank} cannot connect to the other workers of its machine: {error}. With hierarchical=False, "
+                "each worker exchanges its own gradients with the servers", rank=rank,
+            ) from error  # fmt: skip
+        if len(outgoing) in (0, num_workers - 1):
+            return None
+        unless_used.pop_all()
+    return Peers(rank, outgoing, incoming)
+
+
+def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
+    """Return a connection, or None if no process of this user listens there."""
+    with contextlib.ExitStack() as unless_used:
+        connection = unless_used.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(timeout)
+        try:
+            connection.connect(address)
+        except ConnectionRefusedError:
+            return None
+        if not _is_own_user(connection):
+            return None
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+        connection.sendall(_NUMBER.pack(rank))
+        connection.settimeout(None)
+        unless_used.pop_all()
+        return connection
+
+
+def _is_own_user(connection: socket.socket) -> bool:
+    _, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return bool(user == os.geteuid())
+
+
+def _received_number(connection: socket.socket) -> int:
+    return int(_NUMBER.unpack(_received(connection, _NUMBER.size).data)[0])
+
+
+def _received(connection: socket.socket, nbytes: int) -> NDArray:
+    """Read so many bytes. Raises OSError if the connection ends first."""
+    data, filled = np.empty(nbytes, np.uint8), 0
+    while filled < nbytes:
+        if not (count := connection.recv_into(data[filled:].data, 0, socket.MSG_WAITALL)):
+            raise ConnectionResetError("a worker has exited")
+        filled += count
+    return data
