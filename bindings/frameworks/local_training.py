@@ -58,10 +58,7 @@ class LocalTraining(LifeCycle):
             self._open = _using_job
         while self._open:
             self._open.pop().close()
-        kind: Any = LocalSteps
-        if hasattr(LocalSteps, "_share_frozen") and not defaults.pop("sync_frozen", True):  # TEMPORARY
-            kind = type("TrainedOnly", (LocalSteps,), {"_share_frozen": lambda *_: None})
-        self.local = kind(unwrapped(training.model), **defaults | self._settings)
+        self.local = LocalSteps(unwrapped(training.model), **defaults | self._settings)
         self._open.append(self.local)
         self._training, self.unfinished = training, False
         return True

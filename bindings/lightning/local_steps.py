@@ -117,7 +117,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         if self._module is not None:  # callbacks for SWA and EMA have just given each replica its own average
-            equalize(pl_module, trainer.strategy.root_device)
+            equalize(pl_module, trainer.strategy.root_device, self._cycle.local.excluded.values())
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         TRAINING_UNFINISHED.set()
