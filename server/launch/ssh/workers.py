@@ -68,6 +68,7 @@ class SshWorkers:
         self._login, self._variables = login, dict(variables)
         self._timeout, self._join_timeout = timeout, join_timeout
         self._sinks: Sequence[Sink] = ()
+        self._lost: set[int] = set()  # ranks that the scheduler has given up; a replacement may be on its way
         self._selector, self._mark = selectors.DefaultSelector(), new_job()
         try:
             self._guard = guard.Guard(self._mark)
@@ -108,6 +109,7 @@ class SshWorkers:
                 worker.has_joined |= rank in joined
             elif is_needed:
                 self._proceed(worker, session, supervision.plan, now)
+        self._lost = set(supervision.lost_workers)
         supervision.guests_ended = all(worker.is_done for worker in self._workers.values())
         return actions
 
@@ -130,7 +132,8 @@ class SshWorkers:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
             sessions = [worker.session for worker in self._workers.values() if worker.session]
-            joined = [worker.session for worker in self._workers.values() if worker.session and worker.has_joined]
+            members = (worker for rank, worker in self._workers.items() if worker.has_joined and rank not in self._lost)
+            joined = [worker.session for worker in members if worker.session]
             try:
                 self._wait(joined, Plan.patience + HANG_UP if code else math.inf, caught)
                 codes = [_exit_code(session.poll() or 0) for session in joined]

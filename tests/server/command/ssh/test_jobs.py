@@ -224,3 +224,15 @@ def test_with_restarts_a_lost_connection_is_replaced(machines, commands, tmp_pat
     (tmp_path / "gate").touch()
     assert "the job lost" not in launcher.finish()
     machines.wait_until_idle()
+
+
+def test_a_replacement_that_comes_too_late_does_not_hold_the_launcher(machines, commands, tmp_path):
+    program = f"import os, signal; os.path.exists('{tmp_path}/late') and signal.pause()\n{TRAINS}"
+    launcher = machines.launch(commands, f"-H localhost,a --max-restarts 1 -x GATE={tmp_path}/gate", program)
+    launcher.expect(r"worker 1 \| training")
+    (tmp_path / "late").touch()
+    kill_ssh(machines)
+    launcher.expect("starting worker 1 of 2")
+    (tmp_path / "gate").touch()
+    assert "the job lost worker 1" in launcher.finish()
+    machines.wait_until_idle()
