@@ -5,7 +5,10 @@
 | `hook`, `fsdp`, `servers` | `codec_hook`, `average_shards` and `comm_hook` |
 | `buckets` | names parameters, and finds their gradients in a flat tensor |
 | `reducer` | runs the all-reduce of flat tensors in a background thread |
-| `plan` | cuts gradients into pieces, and assigns each piece to the rank that sums it |
+| `connect`, `layout` | find the machines of a process group, and open the channels within and between them |
+| `checks` | compares the ranks' settings and first gradients |
+| `plan` | cuts gradients into pieces, and assigns each piece to the ranks that encode and sum it |
+| `machine` | the reduce-scatter and the all-gather within a machine |
 | `all_reduce` | the order of encoding, exchanges and decoding |
 | `host`, `device` | encode and decode pieces in host memory, or on the gradients' device |
 | `channel` | the interface of exchanges, and the collectives that carry them between near ranks |

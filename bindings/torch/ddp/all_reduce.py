@@ -4,6 +4,7 @@
 
 With M ranks, each sends 2 (M - 1) / M times the encoded size. Pieces without an owner are all-gathered at once, and
 averaged by every rank. Either way all ranks decode the same bytes in the same order, so they get the same bits.
+Where machines have several ranks, these are the ranks of a rail, and `machine` has the stages before and after.
 
 A tensor passes through in segments, so that one is encoded while another is in transit. Each segment is a generator
 that yields after it has begun an exchange. With collectives, segments advance in a fixed order, which never depends on
@@ -15,10 +16,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Protocol, TypeAlias
 
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
+from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.plan import EVERY_RANK, Piece
 from torch import Tensor
 
@@ -28,7 +31,7 @@ _MOST_BYTES_PER_ELEMENT, _MOST_HEADER_BYTES = 8, 4096
 
 
 class Coder(Protocol):
-    """Converts between pieces of one flat tensor and messages, which are 1-d tensors of bytes."""
+    """Converts between pieces of one flat tensor and messages, which are 1-d tensors of bytes in host memory."""
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
         """Whether a message of these pieces has the same size on every rank, and in both stages."""
@@ -45,20 +48,42 @@ class Coder(Protocol):
     def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
         """Average the messages of all ranks into the flat tensor."""
 
-    def nonfinite_rank(self) -> int | None:
-        """Return a rank whose gradient held NaN or infinity in what was written so far, the same on all ranks."""
+    def finish(self) -> int | None:
+        """Call it after the last write. Return a rank whose gradient held NaN or infinity, the same on all ranks."""
 
 
-def all_reduce(segments: Sequence[Pieces], coder: Coder, channel: BaseChannel) -> Steps[None]:
-    """Replace the segments' elements by their mean over all ranks. The first step takes all the tags it needs."""
-    steps = [
-        _gather(pieces, coder, channel) if pieces[0].owner == EVERY_RANK else _two_stages(pieces, coder, channel)
-        for pieces in segments
-    ]
-    if channel.ordered:
+def all_reduce(
+    segments: Sequence[Pieces], coder: Coder, channel: BaseChannel | None, machine: Machine | None
+) -> Steps[None]:
+    """Replace the segments' elements by their mean over `channel`. The first step takes all the tags it needs.
+
+    With a `machine`, the channel is this rank's rail, if it is on one.
+    """
+    gathering: deque[tuple[Pieces, Future[list[list[Tensor]]]]] = deque()
+
+    def write_gathered() -> None:
+        while gathering and gathering[0][1].done():
+            pieces, arrival = gathering.popleft()
+            for rail, messages in enumerate(arrival.result()):
+                _write(_of_rail(pieces, rail), coder, messages)
+
+    def average(pieces: Pieces) -> Steps[None]:
+        if machine is None:
+            _write(pieces, coder, (yield from _exchange(pieces, coder, channel)))
+            return
+        tag = machine.tag()
+        messages = yield from _exchange(_of_rail(pieces, machine.local_rank), coder, channel)
+        gathering.append((pieces, machine.all_gather(tag, messages)))
+        write_gathered()
+
+    steps = [average(pieces) for pieces in segments]
+    if channel is None or channel.ordered:
         _run_in_fixed_order(steps)
     else:
         yield from _run_overlapped(steps)
+    while gathering:
+        yield gathering[0][1]
+        write_gathered()
 
 
 def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
@@ -72,7 +97,7 @@ def _run_in_fixed_order(segments: Sequence[Steps[None]]) -> None:
 
 
 def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
-    running = deque((steps, next(steps)) for steps in segments)
+    running = deque((steps, next(steps, None)) for steps in segments)
     while running:
         steps, arrival = running.popleft()
         yield arrival
@@ -80,22 +105,46 @@ def _run_overlapped(segments: Sequence[Steps[None]]) -> Steps[None]:
             running.append((steps, next(steps)))
 
 
-def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[None]:
+def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Steps[list[Tensor]]:
+    """Return the message of each rank of the channel from which `_write` gets the mean of the pieces."""
+    if not pieces or channel is None:
+        return []
+    return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
+
+
+def _write(pieces: Pieces, coder: Coder, messages: Sequence[Tensor]) -> None:
+    if not pieces:
+        return
+    if pieces[0].owner == EVERY_RANK:
+        coder.write_mean(pieces, messages)
+    else:
+        coder.write(_by_owner(pieces, len(messages)), messages)
+
+
+def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
     rank, ranks = channel.rank, channel.world_size
     first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
-    groups = [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
+    groups = _by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
     mean = coder.encode_mean(groups[rank], messages)
     del messages
-    coder.write(groups, (yield from channel.exchange(second, [mean] * ranks, sizes, most)))
+    return (yield from channel.exchange(second, [mean] * ranks, sizes, most))
 
 
-def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[None]:
+def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
     messages = coder.encode([pieces]) * channel.world_size
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
-    coder.write_mean(pieces, (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces))))
+    return (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces)))
+
+
+def _of_rail(pieces: Pieces, rail: int) -> Pieces:
+    return [piece for piece in pieces if piece.rail == rail]
+
+
+def _by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
+    return [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
 
 
 def _most_bytes(pieces: Pieces) -> int:

@@ -1,16 +1,9 @@
-"""What the all-reduce needs of the network, all-to-all exchanges of bytes, and the collectives that provide them.
-
-Under DDP, collectives are issued from a background thread while backward runs. On the user's process group they would
-interleave differently on each rank with those of DDP, SyncBatchNorm or the program. So the same ranks form a second
-communicator: NCCL where the group has it for the gradients' device, otherwise gloo. It is built from the group's
-store, because `new_group` would need the processes outside the group too.
-"""
+"""What the all-reduce needs of the network, all-to-all exchanges of bytes, and the collectives that provide them."""
 
 from __future__ import annotations
 
 import itertools
 import math
-import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -18,6 +11,8 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar, TypeAlias, TypeVar
+
+import msgspec
 
 import torch
 import torch.distributed as dist
@@ -30,6 +25,7 @@ Steps: TypeAlias = Generator[Future[Any] | None, None, T]
 """Work that yields before each wait for other ranks: a future that is done when the wait is over, if there is one."""
 
 _PROBES = 3
+_MOST_VALUE_BYTES = 2**26
 _LEAST_SEGMENT = 2**19
 _SEGMENT_PER_SECOND = 2e8
 """With collectives, each segment costs about two round trips. So it has at least the elements that one core encodes
@@ -47,14 +43,19 @@ def finish(steps: Steps[T]) -> T:
 
 
 class BaseChannel(ABC):
-    """Exchanges messages, 1-d tensors of bytes, among all ranks."""
+    """Exchanges messages, 1-d tensors of bytes, among all its ranks.
+
+    `ranks` are their numbers in the user's process group, by which errors name them; None if these are the same.
+    """
 
     ordered: ClassVar[bool]
     """Whether all ranks have to take the steps of their exchanges in the same order."""
 
-    def __init__(self, rank: int, world_size: int) -> None:
+    def __init__(self, rank: int, world_size: int, ranks: Sequence[int] | None = None) -> None:
         self.rank = rank
         self.world_size = world_size
+        self.ranks = ranks or range(world_size)
+        self.name = self.ranks[rank]
         self.bytes_sent = 0
         self._tags = itertools.count()
 
@@ -88,6 +89,12 @@ class BaseChannel(ABC):
         """Return the numbers of each rank. Blocks, and raises as `exchange`."""
         return finish(self.exchange_numbers([numbers] * self.world_size))
 
+    def all_gather_values(self, own: T, kind: type[T]) -> list[T]:
+        """As `all_gather`, for a value that msgspec can encode."""
+        message = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
+        received = finish(self.exchange(self.tag(), [message] * self.world_size, None, _MOST_VALUE_BYTES))
+        return [msgspec.msgpack.decode(other.numpy().data, type=kind) for other in received]
+
     @abstractmethod
     def segment_elements(self) -> float:
         """Return the size of the segments by which encoding overlaps with the transfer. It does not affect results."""
@@ -105,8 +112,8 @@ class Channel(BaseChannel):
 
     ordered = True
 
-    def __init__(self, backend: Any, device: torch.device | None = None) -> None:
-        super().__init__(backend.rank(), backend.size())
+    def __init__(self, backend: Any, device: torch.device | None = None, ranks: Sequence[int] | None = None) -> None:
+        super().__init__(backend.rank(), backend.size(), ranks)
         self.backend = backend
         self.device = device or torch.device("cpu")
         self._round_trip = 0.0
@@ -118,10 +125,26 @@ class Channel(BaseChannel):
             sizes = [size for (size,) in (yield from self.exchange_numbers([[len(own)] for own in messages]))]
             for rank, size in enumerate(sizes):
                 if not 0 <= size <= most:
-                    raise too_large(rank, size, most)
+                    raise too_large(self.ranks[rank], size, most)
         wait = self._start(messages, sizes)
         yield None
         return wait()
+
+    def all_to_all(self, sent: Tensor, sending: Sequence[int], receiving: Sequence[int]) -> Callable[[], Tensor]:
+        """Begin to send so many bytes to each rank. Return a function that waits for the bytes of all, on `device`."""
+        received = torch.empty(sum(receiving), dtype=torch.uint8, device=self.device)
+        self.bytes_sent += sent.numel() - sending[self.rank]
+        with reporting(self.name):
+            work = self.backend.alltoall_base(
+                received, sent.to(self.device), receiving, sending, dist.AllToAllOptions()
+            )
+
+        def wait() -> Tensor:
+            with reporting(self.name):
+                work.wait()
+            return received
+
+        return wait
 
     def round_trip(self) -> float:
         """Measure the seconds that a tiny exchange takes at best: one figure, which all ranks agree on."""
@@ -148,16 +171,10 @@ class Channel(BaseChannel):
             return lambda: [own]
         sending = [0 if rank == self.rank else message.numel() for rank, message in enumerate(messages)]
         receiving = [0 if rank == self.rank else size for rank, size in enumerate(sizes)]
-        sent = torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]).to(self.device)
-        received = torch.empty(sum(receiving), dtype=torch.uint8, device=self.device)
-        self.bytes_sent += sent.numel()
-        with reporting(self.rank):
-            work = self.backend.alltoall_base(received, sent, receiving, sending, dist.AllToAllOptions())
+        arrived = self.all_to_all(torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]), sending, receiving)
 
         def wait() -> list[Tensor]:
-            with reporting(self.rank):
-                work.wait()
-            parts = received.to(own.device).split(receiving)
+            parts = arrived().to(own.device).split(receiving)
             return [own if rank == self.rank else part for rank, part in enumerate(parts)]
 
         return wait
@@ -212,29 +229,3 @@ def timeout_of(group: Any, device: torch.device) -> timedelta:
     options = getattr(backend, "options", None)  # some backends of third parties have none
     timeout: timedelta = getattr(options, "_timeout", dist.default_pg_timeout)
     return timeout
-
-
-def begin_connecting(group: Any, device: torch.device) -> Callable[[], Channel]:
-    """Return a function that connects the ranks of `group` by a new channel; call it in any thread.
-
-    This issues one collective on `group`, without waiting for it: rank 0 broadcasts a random name, so that the channel
-    meets no keys of an earlier channel or an earlier run in the store. `device` holds the gradients.
-    """
-    device = sending_device(group, device)
-    rank, world_size, nccl = group.rank(), group.size(), uses_nccl(group, device)
-    timeout = timeout_of(group, device)
-    name = torch.tensor([secrets.randbits(63)], device=device)
-    named = dist.broadcast(name, dist.get_global_rank(group, 0), group=group, async_op=True)
-    parent = dist.distributed_c10d._get_process_group_store(group)
-
-    def connect() -> Channel:
-        with reporting(rank):
-            named.wait()
-            store = dist.PrefixStore(f"gradkv/{int(name)}/", parent)
-            if not nccl:
-                return Channel(dist.ProcessGroupGloo(store, rank, world_size, timeout))
-            options = dist.ProcessGroupNCCL.Options()
-            options._timeout = timeout
-            return Channel(dist.ProcessGroupNCCL(store, rank, world_size, options), device)
-
-    return connect

@@ -1,4 +1,4 @@
-"""Encodes and decodes pieces on the gradients' device, all pieces of a flat tensor in one batch.
+"""Encodes and decodes pieces on the gradients' device, all pieces of a segment in one batch.
 
 A message is the pieces' slots (see `compression.batched.slots`), then the size of each slot if sizes vary, then a mark:
 0, or one more than a rank whose tensor held NaN or infinity. These numbers are int32. A marked tensor becomes all NaN.
@@ -25,21 +25,21 @@ class Batches:
 
     def __init__(self) -> None:
         self._batches: dict[object, tuple[Batch, int]] = {}
+        self._round = 0
 
     def get(self, pieces: Pieces, device: torch.device) -> Batch:
         key = (device, *((piece.gradient, piece.n, piece.params) for piece in pieces))
-        now = pieces[0].round
-        if key in self._batches:
-            batch, _ = self._batches[key]
-        else:
-            batch = Batch([(piece.params, piece.context(0)) for piece in pieces], device)
-        self._batches = {other: kept for other, kept in self._batches.items() if kept[1] >= now - 1}
-        self._batches[key] = batch, now
-        return batch
+        if pieces[0].round > self._round:
+            self._batches = {other: kept for other, kept in self._batches.items() if kept[1] >= self._round - 1}
+            self._round = pieces[0].round
+        if (found := self._batches.get(key)) is None:
+            found = Batch([(piece.params, piece.context(0)) for piece in pieces], device), self._round
+        self._batches[key] = found[0], self._round
+        return found[0]
 
 
 class DeviceCoder:
-    """The `Coder` of a flat tensor on a device. It reads nothing from the device, except sizes where they vary."""
+    """The `Coder` of a flat tensor on a device. Only encoded bytes cross between the device and the host."""
 
     def __init__(self, flat: Tensor, memory: Memory, batches: Batches, rank: int, world_size: int) -> None:
         self._flat = flat
@@ -47,7 +47,7 @@ class DeviceCoder:
         self._batches = batches
         self._rank = rank
         self._world_size = world_size
-        self._mark = torch.where(all_finite(flat), 0, rank + 1).to(torch.int32).view(1)
+        self._mark = 0 if all_finite(flat) else rank + 1
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
         return all(piece.params.type != "balanced" for piece in pieces)
@@ -59,7 +59,7 @@ class DeviceCoder:
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         if not pieces:
             self._unpack([pieces] * len(messages), messages)
-            return self._mark.view(torch.uint8)
+            return _numbers([self._mark])
         return self._encode([pieces], self._mean(pieces, messages), self._world_size)[0]
 
     def write(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> None:
@@ -72,9 +72,11 @@ class DeviceCoder:
     def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
         self._write(pieces, self._mean(pieces, messages))
 
-    def nonfinite_rank(self) -> int | None:
-        mark = int(self._mark)
-        return mark - 1 if mark else None
+    def finish(self) -> int | None:
+        if not self._mark:
+            return None
+        self._flat.fill_(math.nan)
+        return self._mark - 1
 
     def _views(self, pieces: Pieces) -> list[Tensor]:
         return [self._flat[piece.start : piece.start + piece.n] for piece in pieces]
@@ -87,13 +89,11 @@ class DeviceCoder:
         residual = self._residual(pieces, keys) if batch.feedback else None
         data, sizes = batch.encode(values, [piece.context(rank) for piece in pieces], residual)
         bounds = list(pairwise([0, *accumulate(map(len, groups))]))
-        slots = data.split([sum(sizes[first:end]) for first, end in bounds])
-        numbers = None if self.has_fixed_size(pieces) else torch.tensor(sizes, dtype=torch.int32).to(values.device)
-        messages = []
-        for group, own, (first, end) in zip(groups, slots, bounds, strict=True):
-            listed = [] if numbers is None or self.has_fixed_size(group) else [numbers[first:end].view(torch.uint8)]
-            messages.append([own, *listed, self._mark.view(torch.uint8)])
-        return list(torch.cat([*chain(*messages)]).split([sum(map(len, parts)) for parts in messages]))
+        slots = data.cpu().split([sum(sizes[first:end]) for first, end in bounds])
+        return [
+            torch.cat([own, _numbers([*([] if self.has_fixed_size(group) else sizes[first:end]), self._mark])])
+            for group, own, (first, end) in zip(groups, slots, bounds, strict=True)
+        ]
 
     def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
         """Return the pieces' residuals in one new tensor, of which the memory keeps views."""
@@ -104,23 +104,24 @@ class DeviceCoder:
         return residual
 
     def _unpack(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> tuple[Tensor, list[int] | None]:
-        """Return the slots of all messages, and their sizes if they vary. Take over the messages' largest mark."""
+        """Return the slots of all messages on the device, and their sizes if they vary. Take over the largest mark."""
         counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
         parts = [
             message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
             for message, count in zip(messages, counts, strict=True)
         ]
         slots, listed, marks = zip(*parts, strict=True)
-        self._mark = torch.cat([self._mark.view(torch.uint8), *marks]).view(torch.int32).amax(0, keepdim=True)
+        self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
+        data = torch.cat(slots).to(self._flat.device)
         if not any(counts):
-            return torch.cat(slots), None
-        numbers = iter(torch.cat(listed).view(torch.int32).cpu().tolist())
+            return data, None
+        numbers = iter(torch.cat(listed).view(torch.int32).tolist())
         sizes = [
             next(numbers) if count else _uncompressed_size(piece)
             for group, count in zip(groups, counts, strict=True)
             for piece in group
         ]
-        return torch.cat(slots), sizes
+        return data, sizes
 
     def _mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         data, sizes = self._unpack([pieces] * len(messages), messages)
@@ -138,7 +139,6 @@ class DeviceCoder:
 
     def _write(self, pieces: Pieces, values: Tensor) -> None:
         """Put the values of the pieces in their places: one operation for each run of adjacent pieces, mostly one."""
-        values.masked_fill_(self._mark != 0, math.nan)
         parts = dict(zip((piece.start for piece in pieces), values.split([piece.n for piece in pieces]), strict=True))
         for start in sorted(parts):
             run, end = [], start
@@ -147,6 +147,10 @@ class DeviceCoder:
                 end += len(run[-1])
             if run:
                 torch.cat(run, out=self._flat[start:end])
+
+
+def _numbers(numbers: Sequence[int]) -> Tensor:
+    return torch.tensor(numbers, dtype=torch.int32).view(torch.uint8)
 
 
 def _uncompressed_size(piece: Piece) -> int:

@@ -3,15 +3,18 @@
 FSDP2's public hook gets only a flat tensor. Which parameters lie in it, and whether `set_requires_all_reduce` is on,
 has to be read from FSDP2's parameter group.
 
-FSDP2 adds that tensor to the gradients as soon as the hook returns. Between distant machines, waiting for the mean
-would cost a round trip for each module. So FSDP2 is given zeros, and the means are added at the end of backward.
+FSDP2 adds that tensor to the gradients as soon as the hook returns. Waiting for the mean would stop backward at each
+module. So FSDP2 is given zeros, and the means are added at the end of backward.
+
+Under HSDP the hook runs after FSDP2's own all-reduce. So the parameter group is told that its mesh only shards.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent import futures
 from functools import partial
 from typing import Any
@@ -19,28 +22,33 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish, sending_device, timeout_of
+from kvstore.bindings.torch.ddp.channel import BaseChannel, finish
+from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
-from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import MismatchError, NotSupportedError
 from torch import Tensor, nn
 
-_BROADCAST_BYTES = 2**26
+_BROADCAST_BYTES = 2**24
+"""The most bytes of one exchange. A collective's timeout covers all of it, however it progresses."""
+_DIVISORS = ("gradient_divide_factor", "reduce_scatter_divide_factor")  # in PyTorch 2.7, the latter
 
 
 def average_shards(
-    model: nn.Module, process_group: Any, compression_params: Compression = AUTO, *, exempt: Patterns = ()
+    model: nn.Module, process_group: Any = None, compression_params: Compression = AUTO, *, exempt: Patterns = ()
 ) -> Reducer:
     """Average the gradients of machines that each hold the whole model, sharded among their devices by `fully_shard`::
 
         mesh = init_device_mesh("cuda", (2, 8), mesh_dim_names=("machines", "devices"))
         for layer in model.layers:
-            fully_shard(layer, mesh=mesh["devices"])
-        fully_shard(model, mesh=mesh["devices"])
-        average_shards(model, mesh["machines"].get_group())
+            fully_shard(layer, mesh=mesh)
+        fully_shard(model, mesh=mesh)
+        average_shards(model)
+
+    This replaces HSDP's all-reduce. A model that is sharded over `mesh["devices"]` alone needs
+    `process_group=mesh["machines"].get_group()`.
 
     Once backward has summed a shard within the machine, the devices that have this shard average it as `codec_hook`
     does. All begin with the weights of the first machine, in place. `set_requires_all_reduce(False)` accumulates
@@ -48,20 +56,17 @@ def average_shards(
 
     Args:
         model: from `fully_shard`, with all its weights in memory.
-        process_group: the devices with the same shard, one per machine; of any backend.
+        process_group: the devices with the same shard; of any backend. None: those of HSDP's mesh.
         compression_params, exempt: as for `codec_hook`.
 
     Returns:
-        An object with `state_dict`, `load_state_dict` and `bytes_sent`, like those of `codec_hook`.
+        An object with `state_dict`, `load_state_dict`, `stats` and `bytes_sent`, like those of `codec_hook`.
 
     Raises:
-        ParameterError: nothing in `model` was sharded. Else as `codec_hook`.
-        NotSupportedError: PyTorch is older than 2.7.
+        ParameterError: nothing in `model` was sharded, or `process_group` mixes shards. Else as `codec_hook`.
     """
     from torch.distributed import fsdp
 
-    if not hasattr(getattr(fsdp, "FSDPModule", None), "set_all_reduce_hook"):
-        raise NotSupportedError("average_shards needs PyTorch 2.7 or later, whose FSDP2 takes an all-reduce hook")
     sharded: dict[Any, tuple[str, Any]] = {}  # modules that were sharded as a list have one group
     for name, module in model.named_modules():
         if isinstance(module, fsdp.FSDPModule):
@@ -73,24 +78,50 @@ def average_shards(
     for _, module in sharded.values():
         module.reshard()  # after a forward pass, a module may still show its unsharded parameters
     names = Names(model, exempt)
-    process_group = dist.group.WORLD if process_group is None else process_group
-    reducer = Reducer(policy, dist.get_rank(process_group), dist.get_world_size(process_group))
-    # With collectives, backward waits for each all-reduce. So their order is fixed, and the group can carry them.
-    device = sending_device(process_group, next(iter(sharded)).device)
-    channel = fastest(Channel(process_group, device), timeout_of(process_group, device))
+    process_group = _replicas([group.mesh_info for group in sharded], process_group)
+    channel, machine = connect(process_group, next(iter(sharded)).device)
+    reducer = Reducer(policy, channel.rank, channel.world_size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
-    for group, (name, module) in sharded.items():
-        module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, overlaps=not channel.ordered))
     shards = [parameter.sharded_param.detach().to_local() for group in sharded for parameter in group.fsdp_params]
-    if channel.ordered:
-        for shard in shards:
-            sent = shard.to(device)  # an offloaded shard is on the CPU, which the group may not take
-            dist.broadcast(sent, group=process_group, group_src=0)
-            shard.copy_(sent)
-    else:
-        _broadcast_in_batches(shards, channel)
+    _broadcast_in_batches(shards, channel)
     channel.bytes_sent = 0  # it counts the traffic of training
+    for group, (name, module) in sharded.items():
+        module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, _stop_replicating(group)))
     return reducer
+
+
+def _replicas(meshes: Sequence[Any], given: Any) -> Any:
+    """Return the group of the ranks that have this rank's shards. Raises ParameterError if `given` is another."""
+    native = [mesh.replicate_process_group for mesh in meshes if mesh.replicate_mesh_dim is not None]
+    group = next(iter(native), dist.group.WORLD) if given is None else given
+    ranks = dist.get_process_group_ranks(group)
+    shown = "None" if given is None else f"the ranks {ranks}"
+    for replicas in map(dist.get_process_group_ranks, native):
+        if replicas != ranks:
+            raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
+    for mesh in meshes:
+        if mesh.shard_mesh_dim is None:
+            raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
+        if len(others := {*ranks} & {*dist.get_process_group_ranks(mesh.shard_process_group)}) > 1:
+            raise refused(
+                "process_group", shown, f"ranks with the same shard, but {sorted(others)} have different ones. Shard "
+                "within each machine, on a mesh of machines x devices",
+            )  # fmt: skip
+    return group
+
+
+def _stop_replicating(group: Any) -> int:
+    """Switch off the all-reduce of a parameter group under HSDP. Return how many replicas it was over."""
+    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
+
+    mesh = group.mesh_info
+    if mesh.replicate_mesh_dim is None:
+        return 1
+    group.mesh_info = copy.copy(mesh)
+    group.mesh_info.__class__ = FSDPMeshInfo
+    if group.post_forward_mesh_info == mesh:
+        group.post_forward_mesh_info = group.mesh_info
+    return int(mesh.replicate_mesh_size)
 
 
 def _broadcast_in_batches(shards: Sequence[Tensor], channel: BaseChannel) -> None:
@@ -102,15 +133,27 @@ def _broadcast_in_batches(shards: Sequence[Tensor], channel: BaseChannel) -> Non
             raise MismatchError(f"{text}: all machines need the same model and as many devices", rank=rank)
     checksums = channel.all_gather([zlib.crc32(_bytes_of(shard).numpy().data) - 2**31 for shard in shards])
     stale = [shard for shard, *sums in zip(shards, *checksums, strict=True) if len(set(sums)) > 1]
-    while stale:
-        batch = [stale.pop()]
-        while stale and sum(shard.nbytes for shard in batch) < _BROADCAST_BYTES:
-            batch.append(stale.pop())
-        sizes = [shard.nbytes for shard in batch]
+    for batch in _batches(stale):
+        sizes = [part.nbytes for part in batch]
         own = torch.cat([*map(_bytes_of, batch)]) if channel.rank == 0 else torch.empty(0, dtype=torch.uint8)
         first, *_ = finish(channel.exchange(channel.tag(), [own] * channel.world_size, None, sum(sizes)))
-        for shard, data in zip(batch, first.split(sizes), strict=True):
-            shard.copy_(data.clone().view(shard.dtype).view(shard.shape))  # the clone is aligned
+        for part, data in zip(batch, first.split(sizes), strict=True):
+            part.copy_(data.clone().view(part.dtype))  # the clone is aligned
+
+
+def _batches(shards: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield flat views of all elements, at most `_BROADCAST_BYTES` at a time."""
+    batch: list[Tensor] = []
+    size = 0
+    for shard in shards:
+        for part in shard.view(-1).split(_BROADCAST_BYTES // shard.element_size()):
+            if size + part.nbytes > _BROADCAST_BYTES:
+                yield batch
+                batch, size = [], 0
+            batch.append(part)
+            size += part.nbytes
+    if batch:
+        yield batch
 
 
 def _bytes_of(shard: Tensor) -> Tensor:
@@ -124,15 +167,18 @@ def _parameter_groups(module: Any) -> list[Any]:
 
 
 class _ShardHook:
-    """Averages the shards of one module's gradients, which lie one after the other in a flat tensor."""
+    """Averages the shards of one module's gradients, which lie one after the other in a flat tensor.
 
-    def __init__(self, name: str, group: Any, names: Names, reducer: Reducer, overlaps: bool) -> None:
+    `replicas`: those of HSDP. A divisor that the user has set is meant for the sum over them, not for their mean.
+    """
+
+    def __init__(self, name: str, group: Any, names: Names, reducer: Reducer, replicas: int) -> None:
         self._name = name
         self._group = group
         self._names = names
         self._parameters = [(names.name(parameter.sharded_param), parameter) for parameter in group.fsdp_params]
         self._reducer = reducer
-        self._overlaps = overlaps
+        self._replicas = replicas
         self._job: futures.Future[None] | None = None
         self._accumulated: Tensor | None = None
 
@@ -154,6 +200,8 @@ class _ShardHook:
     def _average(self, shards: Tensor) -> None:
         if self._job is not None:  # a module may run twice in one backward pass, and its residuals need one order
             futures.wait([self._job])
+        if self._replicas > 1 and any(getattr(self._group, name, None) is not None for name in _DIVISORS):
+            shards *= self._replicas
         trained = {name: parameter for name, parameter in self._parameters if parameter.sharded_param.requires_grad}
         shapes = {name: parameter.padded_sharded_param_size for name, parameter in trained.items()}
         if sum(map(math.prod, shapes.values())) != shards.numel():
@@ -180,7 +228,7 @@ class _ShardHook:
             or getattr(self._group, "force_sum_reduction_for_comms", False)
         )
         hooked = any(parameter.sharded_param._post_accumulate_grad_hooks for _, parameter in self._parameters)
-        return self._overlaps and torch._C._current_graph_task_id() != -1 and not divides and not hooked
+        return torch._C._current_graph_task_id() != -1 and not divides and not hooked
 
 
 def _add_to_gradients(job: futures.Future[None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:

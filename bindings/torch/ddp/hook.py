@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
-from kvstore.bindings.torch.ddp.channel import uses_nccl
+from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.state import Saved
 from kvstore.bindings.torch.parameters import refused
@@ -38,6 +38,9 @@ def codec_hook(
 
         ddp = torch.nn.parallel.DistributedDataParallel(net)
         ddp.register_comm_hook(None, codec_hook())
+
+    The ranks of each machine sum their gradients uncompressed, and each encodes a share of the sum for the other
+    machines. In a job on one machine, each rank compresses its own gradients.
 
     Results are bit-identical on all ranks. NaN and infinity propagate, as in plain DDP. Create one hook per model; the
     process group need not exist yet. `codec_hook(process_group, compression_params)` works too.
@@ -92,8 +95,6 @@ class CodecHook:
         self._loaded = Saved(self._policy.default.type)
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
-        self._world_size = 1
-        self._bucket_bytes = 0
         self._wait_seconds = 0.0
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
@@ -104,11 +105,9 @@ class CodecHook:
         if flat.is_sparse:
             name = self._names.name(*bucket.parameters())
             job: futures.Future[Any] = self._connected(state, flat).submit_rows(name, flat.detach())
-            self._bucket_bytes += flat._indices().nbytes + flat._values().nbytes
         else:
             flat, gradients = self._names.read(bucket)
             job = self._connected(state, flat).submit(flat, gradients)
-            self._bucket_bytes += flat.nbytes
         self._jobs = [*(other for other in self._jobs if not other.done() or other.exception()), job]
         if bucket.is_last():
             self._finish_step(flat.device)
@@ -118,17 +117,18 @@ class CodecHook:
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes that this rank has sent to other ranks, headers included."""
+        """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
         return 0 if self._reducer is None else self._reducer.bytes_sent
 
     def stats(self) -> dict[str, Any]:
         """Return this rank's counters since the hook was created, under 'total' as in `KVStore.stats`.
 
-        `sent_bytes` is `bytes_sent`. `raw_bytes` is what an uncompressed ring all-reduce would have sent.
+        `sent_bytes` is `bytes_sent`. `raw_bytes` is what an uncompressed ring all-reduce between the machines would
+        have sent for this rank's share. The sums over a machine's ranks are that machine's traffic.
         `wait_seconds` is how long backward passes waited for the all-reduce after they had computed all gradients.
         """
-        raw_bytes = 2 * (self._world_size - 1) * self._bucket_bytes // self._world_size
-        return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent, "wait_seconds": self._wait_seconds}}
+        total = {"raw_bytes": 0, "sent_bytes": 0} if self._reducer is None else self._reducer.stats()["total"]
+        return {"total": total | {"wait_seconds": self._wait_seconds}}
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, for `torch.save`. Call it between steps.
@@ -141,6 +141,8 @@ class CodecHook:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a `state_dict`, bit for bit. Call it on every rank.
 
+        If the ranks are grouped into machines differently now, they take over the residuals, but the bits differ.
+
         Raises:
             CheckpointError: the state is damaged, or belongs to another codec or rank; nothing has changed. Another
                 model's state raises it from `backward`, and so does another rank's if there is no process group yet.
@@ -150,7 +152,7 @@ class CodecHook:
             return
         loaded = Saved.parse(state, self._policy.all_params()[0].type)
         if self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size):
-            loaded.restore(dist.get_rank(self._group), dist.get_world_size(self._group))
+            loaded.check_owner(dist.get_rank(self._group), dist.get_world_size(self._group))
         self._loaded = loaded
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -161,15 +163,14 @@ class CodecHook:
         self.load_state_dict(state)
 
     def _connected(self, state: Any, flat: Tensor) -> Reducer:
-        reducer = self._reducer or self._start(state)
-        reducer.connect(self._group, flat.device)
-        return reducer
+        return self._reducer or self._start(state, flat.device)
 
-    def _start(self, state: Any) -> Reducer:
+    def _start(self, state: Any, device: torch.device) -> Reducer:
         if self._group is None:
             self._group = state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
-        self._world_size = dist.get_world_size(self._group)
-        reducer = Reducer(self._policy, dist.get_rank(self._group), self._world_size)
+        channel, machine = connect(self._group, device)
+        reducer = Reducer(self._policy, channel.rank, channel.world_size, machine, self._names.exempt)
+        reducer.connect_by(lambda: channel)
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer, self._loaded = reducer, Saved(self._loaded.codec)
         return reducer
@@ -177,22 +178,16 @@ class CodecHook:
     def _finish_step(self, device: torch.device) -> None:
         """Called for the last bucket, when backward has computed all gradients."""
         jobs, self._jobs = self._jobs, []
-        if uses_nccl(self._group, device):
-            # DDP may issue a collective next, and NCCL wants the kernels of two communicators in one order everywhere.
-            self._wait(jobs, device)
         if torch._C._current_graph_task_id() != -1:  # under `join`, a rank without data calls hooks outside backward
             # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
             torch.autograd.Variable._execution_engine.queue_callback(partial(self._check, jobs, device))
 
-    def _wait(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
+    def _check(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
         if device.type == "cuda":  # the host runs ahead of backward's kernels, whose time is not communication
             torch.cuda.current_stream(device).synchronize()
         start = time.perf_counter()
         futures.wait(jobs)
         self._wait_seconds += time.perf_counter() - start
-
-    def _check(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
-        self._wait(jobs, device)
         for job in jobs:
             job.result()
 

@@ -91,7 +91,7 @@ class HostCoder:
     def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
         in_parallel([partial(self._write, piece, received, 0) for piece, received in _by_piece(pieces, messages)])
 
-    def nonfinite_rank(self) -> int | None:
+    def finish(self) -> int | None:
         return min(self._nonfinite, default=None)
 
     def _encode(self, piece: Piece, values: Array, second: bool = False) -> _Part:

@@ -1,8 +1,10 @@
-"""Cuts gradients into pieces, and assigns each piece to the rank that sums it. All ranks arrive at the same plan.
+"""Cuts gradients into pieces, and assigns each piece to the ranks that encode and sum it. All ranks plan the same.
 
-A parameter is cut once, when it first appears. So results do not change when DDP regroups its buckets, and the rank
-that owns a piece can keep a residual for it. Large tensors are divided equally among all ranks and small ones go to
-the rank with the fewest bytes so far, which balances every run of consecutive parameters, and thus every bucket.
+A piece is encoded by one *rail* (see `Layout`), and summed by that rail's rank on one machine, its *owner*.
+
+A parameter is cut once, when it first appears. So results do not change when DDP regroups its buckets, and a rank can
+keep a residual for a piece. Large tensors are divided equally among all machines, and each piece goes to the rank with
+the fewest bytes so far, which balances every run of consecutive parameters, and thus every bucket.
 """
 
 from __future__ import annotations
@@ -46,15 +48,16 @@ class Gradient(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """The next `n` elements of a gradient, and the rank that sums them."""
+    """The next `n` elements of a gradient, the machine that sums them, and the rail that carries them."""
 
     n: int
     owner: int
+    rail: int = 0
 
 
 @dataclass
 class Entry:
-    """What all ranks know about one parameter. `cuts` is empty if it has yet to be cut for this number of ranks."""
+    """What all ranks know about one parameter. `cuts` is empty if it has yet to be cut for this layout."""
 
     shape: tuple[int, ...]
     round: int = 0
@@ -69,6 +72,7 @@ class Piece(NamedTuple):
     start: int
     n: int
     owner: int
+    rail: int
     params: Params
     round: int
 
@@ -85,13 +89,19 @@ class Piece(NamedTuple):
 class Plan:
     """The pieces of all parameters seen so far, and how many rounds each has had."""
 
-    def __init__(self, params: Params, world_size: int, entries: dict[str, Entry] | None = None) -> None:
+    def __init__(self, params: Params, machines: int, entries: dict[str, Entry] | None = None, rails: int = 1) -> None:
         self.params = params
-        self.world_size = world_size
+        self.machines = machines
         self.entries = entries or {}
         # An uncompressed gradient keeps the momentum, because the optimizer has none if the codec does.
         self._uncompressed = NoneParams(momentum=params.momentum, on_nonfinite=params.on_nonfinite)
-        self._loads = [0.0] * world_size
+        self._loads = [0.0] * (rails * machines)
+        """The bytes that each rank sums, rail after rail."""
+        self._gathered = [0.0] * rails
+
+    def is_uncut(self, gradient: Gradient) -> bool:
+        """Whether a gradient has had rounds, but only in another layout."""
+        return gradient.n > 0 and gradient.name in self.entries and not self.entries[gradient.name].cuts
 
     def next_round(self, gradients: Sequence[Gradient]) -> list[Piece]:
         """Count a round for these gradients, which lie one after the other, and return their pieces in that order.
@@ -113,8 +123,8 @@ class Plan:
                 entry.cuts = self._cut(gradient, total)
             entry.round += 1
             params = self._uncompressed if entry.round <= self.params.warmup_rounds else self._params_for(gradient)
-            for place, (n, owner) in enumerate(entry.cuts):
-                pieces.append(Piece(gradient, place, start, n, owner, params, entry.round))
+            for place, (n, owner, rail) in enumerate(entry.cuts):
+                pieces.append(Piece(gradient, place, start, n, owner, rail, params, entry.round))
                 start += n
         return pieces
 
@@ -129,25 +139,32 @@ class Plan:
 
     def _cut(self, gradient: Gradient, total: float) -> list[Cut]:
         """Cut a gradient that came with `total` bytes of others, and give each piece to the least loaded rank."""
-        codec, n, ranks = make_codec(self._params_for(gradient)), gradient.n, self.world_size
+        codec, n, ranks = make_codec(self._params_for(gradient)), gradient.n, self.machines
+        size = self._bytes(gradient)
         if codec.unit == "key":
-            return [Cut(n, EVERY_RANK)]
+            return [Cut(n, EVERY_RANK, _assign(self._gathered, size))]
         columns = columns_of(gradient.shape) if isinstance(codec, Balanced) else 1
         most = min(max(CHUNK_ELEMENTS, 2 * _LEAST_ROWS * columns), _MOST_ELEMENTS)
         # With two ranks an all-gather sends as much as the two stages do, and quantises only once.
         if ranks <= 2 or not encodes_twice(codec):
-            return [Cut(length, EVERY_RANK) for length in _lengths(n, math.ceil(n / most), columns)]
-        size = self._bytes(gradient)
+            lengths = _lengths(n, math.ceil(n / most), columns)
+            return [Cut(length, EVERY_RANK, _assign(self._gathered, size * length / n)) for length in lengths]
         worthwhile = n // max(_LEAST_ELEMENTS, _LEAST_ROWS * columns)
         count = max(worthwhile, math.ceil(_PIECES_PER_RANK * ranks * size / total), math.ceil(n / most))
         if count >= ranks:
             count = ranks * math.ceil(n / (ranks * most))
         cuts = []
         for length in _lengths(n, count, columns):
-            owner = min(range(ranks), key=self._loads.__getitem__)
-            self._loads[owner] += size * length / n
-            cuts.append(Cut(length, owner))
+            rail, owner = divmod(_assign(self._loads, size * length / n), ranks)
+            cuts.append(Cut(length, owner, rail))
         return cuts
+
+
+def _assign(loads: list[float], load: float) -> int:
+    """Add a load to the lowest one, and return its place."""
+    place = min(range(len(loads)), key=loads.__getitem__)
+    loads[place] += load
+    return place
 
 
 def _lengths(n: int, count: int, columns: int) -> list[int]:
@@ -159,11 +176,11 @@ def _lengths(n: int, count: int, columns: int) -> list[int]:
     return [end - start for start, end in pairwise([*sorted(bound for bound in bounds if bound < n), n])]
 
 
-def segments(pieces: Sequence[Piece], world_size: int, least: float) -> list[list[Piece]]:
+def segments(pieces: Sequence[Piece], machines: int, least: float) -> list[list[Piece]]:
     """Group pieces into segments of about `least` elements or more, which pass through the all-reduce one by one.
 
     Pieces with an owner and all-gathered ones never share a segment. A segment does not end within a run of pieces
-    that is divided among all ranks.
+    that is divided among all machines.
     """
     found: list[list[Piece]] = []
     for gathered in (False, True):
@@ -171,7 +188,7 @@ def segments(pieces: Sequence[Piece], world_size: int, least: float) -> list[lis
         for piece in pieces:
             if (piece.owner == EVERY_RANK) != gathered:
                 continue
-            if math.isnan(size) or (size >= least and (gathered or piece.place % world_size == 0)):
+            if math.isnan(size) or (size >= least and (gathered or piece.place % machines == 0)):
                 found.append([])
                 size = 0
             found[-1].append(piece)

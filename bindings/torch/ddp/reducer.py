@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-import math
 import traceback
 import weakref
-import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps, begin_connecting, timeout_of
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
+from kvstore.bindings.torch.ddp.checks import SameBatches, Settings, agree, settings_of
 from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
 from kvstore.bindings.torch.ddp.host import HostCoder
+from kvstore.bindings.torch.ddp.layout import Layout
+from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.plan import Gradient, Piece, Plan, segments
-from kvstore.bindings.torch.ddp.state import Memory, Saved
-from kvstore.bindings.torch.ddp.streams.connect import fastest
+from kvstore.bindings.torch.ddp.state import UNSENT, Memory, Saved
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.bindings.torch.store import Compression, propagating
+from kvstore.compression.batched import batch
 from kvstore.compression.batched.slots import supports
 from kvstore.compression.codec import Params
 from kvstore.compression.kernels.choose import encodes_on_device
-from kvstore.compression.policy import CompressionPolicy, policy_to_json, warm_up
+from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import make_codec
-from kvstore.errors import KVStoreError, MismatchError, NonFiniteError
+from kvstore.errors import KVStoreError, NonFiniteError
 from torch import Tensor
 
 T = TypeVar("T")
@@ -59,43 +60,62 @@ class Reducer:
     After an error other than NonFiniteError the ranks are out of step, so every later tensor fails with it too.
     """
 
-    def __init__(self, policy: CompressionPolicy, rank: int, world_size: int) -> None:
-        """Raises ParameterError if the codec does not suit this many ranks."""
+    def __init__(
+        self,
+        policy: CompressionPolicy,
+        rank: int,
+        world_size: int,
+        machine: Machine | None = None,
+        exempt: Collection[str] = (),
+    ) -> None:
+        """Without a `machine` the layout is flat. Raises ParameterError if the codec does not suit this many ranks."""
         assert policy.default is not None
         policy.check_workers(world_size)
         self._policy = policy
         self._params: Params = policy.default
+        self._exempt = exempt
         self._rank = rank
-        self._plan = Plan(self._params, world_size)
+        self._machine = machine
+        self._layout = Layout.flat(world_size) if machine is None else machine.layout
+        self._sender, self._rail = self._layout.place(rank)
+        self._plan = Plan(self._params, len(self._layout.machines), rails=self._layout.rails)
         self._memory = Memory()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="gradkv-all-reduce")
         self._connect: Callable[[], BaseChannel] | None = None
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
-        self._segment = math.inf
+        self._same_batches = SameBatches()
+        self._segment = 0
+        self._share_bytes = 0
         self._warm = False
         self._agreed = False
         self._all_on_devices = False
         self._failure: KVStoreError | None = None
+        if machine is not None:
+            weakref.finalize(self, machine.close)
 
     @property
     def bytes_sent(self) -> int:
-        """The bytes that this rank has sent to other ranks, headers included."""
-        return 0 if self._channel is None else self._channel.bytes_sent
+        """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
+        channel = self._channel if self._machine is None else self._machine.rail
+        return 0 if channel is None else channel.bytes_sent
 
-    def connect(self, group: Any, device: torch.device) -> None:
-        """Begin to connect the ranks of a process group, unless that has happened. Does not wait for them."""
-        if self._connect is None:
-            connect, timeout = begin_connecting(group, device), timeout_of(group, device)
-            self.connect_by(lambda: fastest(connect(), timeout))
+    def stats(self) -> dict[str, Any]:
+        """Return `sent_bytes` and `raw_bytes` under 'total', as `CodecHook.stats` does."""
+        machines = len(self._layout.machines)
+        raw_bytes = 2 * (machines - 1) * self._share_bytes // machines
+        return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent}}
 
     def connect_by(self, connect: Callable[[], BaseChannel]) -> None:
-        """Set the function by which the background thread gets its channel."""
+        """Set the function by which the background thread gets its channel among all ranks."""
         self._connect = connect
 
     def submit(self, flat: Tensor, gradients: Sequence[Gradient]) -> Future[None]:
-        """Begin to replace `flat` by its mean, after what the current stream has queued. Returns at once.
+        """Begin to replace `flat` by its mean, after what the current stream has queued.
+
+        In a flat layout it returns at once. Otherwise it issues the reduce-scatter within the machine, and waits for
+        other machines only in the first steps, while the ranks compare settings and gradients.
 
         When the future is done the device has finished too, so any stream may read the result. Its errors:
             PeerLostError, OperationTimeoutError: another rank has ended, or does not take part.
@@ -103,22 +123,64 @@ class Reducer:
             NonFiniteError: NaN or infinity on some rank, with 'on_nonfinite': 'refuse'.
             CheckpointError: the loaded state is another model's.
         """
-        return self._start(self._average(flat, gradients), flat.device)
+        return self._start_after(lambda: self._begin(flat, gradients), flat.device)
 
     def submit_rows(self, name: str, gradient: Tensor) -> Future[Tensor]:
         """As `submit`, for a sparse gradient. It is sent uncompressed, and the future has the mean as a new tensor."""
-        return self._start(self._average_rows(name, gradient), gradient.device)
+        return self._start_after(lambda: self._begin_rows(name, gradient), gradient.device)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, which `torch.load` can read with its defaults. Call it between steps."""
-        plan = self._plan
-        return Saved.of(self._params.type, self._rank, plan.world_size, plan.entries, self._memory).as_dict()
+        return Saved.of(self._params.type, self._rank, self._layout, self._plan.entries, self._memory).as_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state, on every rank. Raises CheckpointError, and changes nothing, if it does not fit."""
-        world_size = self._plan.world_size
-        entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, world_size)
-        self._plan, self._agreed = Plan(self._params, world_size, entries), False
+        entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, self._layout)
+        self._plan, self._agreed = Plan(self._params, self._plan.machines, entries, self._layout.rails), False
+
+    def _begin(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
+        """Do the caller's part of `submit`, and return that of the background thread."""
+        uncut = any(map(self._plan.is_uncut, gradients))
+        settings = None if self._agreed else settings_of(self._params, self._exempt, gradients, self._plan.entries)
+        pieces, self._agreed = self._plan.next_round(gradients), True
+        own = [piece for piece in pieces if piece.rail == self._rail]
+        self._share_bytes += sum(piece.n for piece in own) * flat.element_size()
+        if self._machine is None:
+            if settings or not self._same_batches.decided:  # earlier comparisons may still change what it `wants`
+                self._start(self._compare(flat, gradients, settings), flat.device)
+        elif settings or self._same_batches.wants(gradients):
+            # A mismatch would garble the reduce-scatter, or abort the process.
+            self._start(self._compare(flat, gradients, settings), flat.device).result()
+        if uncut:
+            self._inherit(gradients, pieces, own)
+        if self._machine is not None:
+            self._machine.reduce_scatter(flat, pieces)
+        return self._average(flat, gradients, pieces)
+
+    def _begin_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        if self._machine is not None:
+            gradient = self._machine.sum_rows(name, gradient)
+        if self._rail == 0:
+            self._share_bytes += gradient._indices().nbytes + gradient._values().nbytes
+        return self._average_rows(name, gradient)
+
+    def _inherit(self, gradients: Sequence[Gradient], pieces: Sequence[Piece], own: Sequence[Piece]) -> None:
+        """Take over the residuals and momentum of a state from another layout, summed as gradients are."""
+        for part in UNSENT:
+            flat = self._memory.take_whole(part, gradients)
+            if self._machine is not None and self._machine.any(flat is not None):
+                flat = torch.zeros(sum(piece.n for piece in pieces)) if flat is None else flat
+                self._machine.reduce_scatter(flat, pieces)
+            if flat is not None:
+                self._memory.put(part, flat, own)
+
+    def _start_after(self, begin: Callable[[], Steps[T]], device: torch.device) -> Future[T]:
+        """Start the steps that `begin` returns. If it fails, they fail with its error, in their turn."""
+        try:
+            steps = _raising(self._failure) if self._failure else begin()
+        except Exception as error:
+            steps = _raising(error)
+        return self._start(steps, device)
 
     def _start(self, steps: Steps[T], device: torch.device) -> Future[T]:
         job = _Job(steps, device, _queued_work(device), Future())
@@ -155,57 +217,61 @@ class Reducer:
         traceback.clear_frames(error.__traceback__)  # gloo closes its connections only when nothing refers to them
         if self._channel is not None:
             self._channel.close()
+        if self._machine is not None:
+            self._machine.close(abort=True)
+
+    def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
+        channel, rail = self._open(), self._rail_channel()
+        if settings:
+            segment = 0 if rail is None else int(min(rail.segment_elements(), 2**30))
+            on_devices, sizes = zip(*agree(channel, settings, [encodes_on_device(flat), segment]), strict=True)
+            # The two coders frame their messages differently, so all ranks use the host's if one has to.
+            self._all_on_devices, self._segment = all(on_devices), max(sizes)
+        if self._same_batches.wants(gradients):
+            self._same_batches.compare(channel, flat, gradients)
+        yield None
 
     def _average_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:
+        if self._machine is not None:
+            return (yield from self._machine.mean_of_rows(name, gradient))
         return (yield from mean_of_rows(name, gradient, self._open()))
 
-    def _average(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
-        channel = self._open()
-        pieces = self._plan.next_round(gradients)
-        if not self._agreed:
-            self._agree(channel, pieces, encodes_on_device(flat))
+    def _average(self, flat: Tensor, gradients: Sequence[Gradient], pieces: Sequence[Piece]) -> Steps[None]:
         coder: Coder
+        machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
-            values, least = flat, math.inf
-            coder = DeviceCoder(flat, self._memory, self._batches, self._rank, channel.world_size)
+            values, least = flat, batch.SLAB
+            coder = DeviceCoder(flat, self._memory, self._batches, self._sender, machines)
         else:
             values, least = flat.cpu(), self._segment
             self._warm_up()
-            coder = HostCoder(values, self._memory, self._policy.watch, self._rank, channel.world_size)
-        yield from all_reduce(segments(pieces, channel.world_size, least), coder, channel)
+            coder = HostCoder(values, self._memory, self._policy.watch, self._sender, machines)
+        cut = segments(pieces, machines, least * self._layout.rails)
+        yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
         if values is not flat:
             flat.copy_(values)
-        if self._params.on_nonfinite == "refuse" and (nonfinite := coder.nonfinite_rank()) is not None:
+        if (nonfinite := coder.finish()) is not None and self._params.on_nonfinite == "refuse":
+            ranks = self._layout.machines[nonfinite]
             raise NonFiniteError(
-                f"the gradient of rank {nonfinite} holds NaN or infinity, among the parameters {gradients[0].name!r} "
-                f"to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it", rank=nonfinite,
-            )  # fmt: skip
+                f"the gradient of rank {' or '.join(map(str, ranks))} holds NaN or infinity, among the parameters "
+                f"{gradients[0].name!r} to {gradients[-1].name!r}; set on_nonfinite='propagate' to allow it",
+                rank=ranks[0],
+            )
 
     def _open(self) -> BaseChannel:
         if self._channel is None:
             assert self._connect is not None
             self._channel = self._connect()
             weakref.finalize(self, self._channel.close)
-            self._segment = self._channel.segment_elements()
         return self._channel
+
+    def _rail_channel(self) -> BaseChannel | None:
+        return self._open() if self._machine is None else self._machine.rail
 
     def _warm_up(self) -> None:
         if not self._warm:
             warm_up(self._policy, announce=self._rank == 0)
             self._warm = True
-
-    def _agree(self, channel: BaseChannel, pieces: Sequence[Piece], on_device: bool) -> None:
-        """Compare settings and plans with all ranks: a difference would garble gradients, or abort the process."""
-        plan = [(piece.key, piece.n, piece.owner, piece.params.type, piece.round) for piece in pieces]
-        own = [zlib.crc32(text.encode()) >> 1 for text in (policy_to_json(self._policy), repr(plan))]
-        found = channel.all_gather([*own, on_device])
-        for rank, (settings, planned, _) in enumerate(found):
-            if [settings, planned] != own:
-                what = "compression_params" if settings != own[0] else "parameters, `exempt` patterns or loaded states"
-                text = f"rank {rank} and rank {self._rank} have different {what}: they must be the same on every rank"
-                raise MismatchError(text, rank=rank)
-        # The two coders frame their messages differently, so all ranks use the host's if one has to.
-        self._agreed, self._all_on_devices = True, all(other for _, _, other in found)
 
     @contextmanager
     def _on_stream(self, device: torch.device, ready: Any) -> Iterator[None]:
@@ -222,6 +288,11 @@ class Reducer:
         with module.stream(stream):
             yield
         stream.synchronize()
+
+
+def _raising(error: Exception) -> Steps[Any]:
+    yield None
+    raise error
 
 
 def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:

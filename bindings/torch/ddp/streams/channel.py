@@ -46,6 +46,7 @@ class StreamChannel(BaseChannel):
         linger: seconds that the last bytes get to reach the other ranks after `close`. The process waits for that
             when it exits.
         release: called in the background thread, after `streams` have been closed.
+        ranks: see `BaseChannel`.
     """
 
     ordered = False
@@ -57,9 +58,11 @@ class StreamChannel(BaseChannel):
         timeout: float,
         linger: float,
         release: Callable[[], None],
+        ranks: Sequence[int] | None = None,
     ) -> None:
-        super().__init__(rank, len(streams) + 1)
-        self._pump = _Pump(rank, streams, timeout, linger, release)
+        super().__init__(rank, len(streams) + 1, ranks)
+        named = {self.ranks[peer]: stream for peer, stream in streams.items()}
+        self._pump = _Pump(self.name, named, timeout, linger, release)
         weakref.finalize(self, self._pump.stop)
 
     def segment_elements(self) -> float:
@@ -72,13 +75,13 @@ class StreamChannel(BaseChannel):
         del messages
         yield arrival
         received = {peer: torch.from_numpy(np.frombuffer(data, np.uint8)) for peer, data in arrival.result().items()}
-        return [own if rank == self.rank else received[rank].to(own.device) for rank in range(self.world_size)]
+        return [own if peer == self.name else received[peer].to(own.device) for peer in self.ranks]
 
     def close(self) -> None:
         self._pump.stop()
 
     def _send(self, tag: int, messages: Sequence[Tensor], most: int) -> Future[dict[int, bytearray]]:
-        others = {peer: message for peer, message in enumerate(messages) if peer != self.rank}
+        others = {peer: message for peer, message in zip(self.ranks, messages, strict=True) if peer != self.name}
         on_host = {message: message.cpu().numpy().data for message in set(others.values())}  # tensors hash by identity
         request = _Request(tag, {peer: on_host[message] for peer, message in others.items()}, most, Future())
         self.bytes_sent += sum(HEADER.size + len(message) for message in others.values())

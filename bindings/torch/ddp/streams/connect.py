@@ -7,6 +7,7 @@ everything from what they have all-gathered over the first channel, so they all 
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import itertools
 import logging
 import os
@@ -15,12 +16,10 @@ import socket
 import time
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import TypeVar
 
 import msgspec
 
-import torch
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.errors import AddressError, KVStoreError
@@ -28,7 +27,6 @@ from kvstore.network.addresses import advertised_host, host_fingerprint, join_tc
 from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
 
 log = logging.getLogger("kvstore")
-T = TypeVar("T")
 
 _DOUBTFUL_ROUND_TRIP = 0.1
 """Busy CPUs can explain a shorter round trip, so it is measured again: the shorter, the more often."""
@@ -36,7 +34,6 @@ _CONNECT_SECONDS = 10.0
 _POLL_SECONDS = 0.05
 _FLUSH_SECONDS = 1.0
 """The data has arrived by then. This is for the ends of the streams, which other ranks wait for."""
-_MOST_BYTES = 2**20
 
 
 class _Offer(msgspec.Struct):
@@ -60,7 +57,8 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
     """
     if (round_trip := channel.round_trip()) < FAR:
         return channel
-    machines, keys = zip(*_shared(channel, (host_fingerprint(), secrets.token_hex(32)), tuple[str, str]), strict=True)
+    own = host_fingerprint(), secrets.token_hex(32)
+    machines, keys = zip(*channel.all_gather_values(own, tuple[str, str]), strict=True)
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
     if len(set(machines)) == 1 or any(channel.round_trip() < FAR for _ in rechecks):  # the ranks were merely busy
         return channel
@@ -78,14 +76,7 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
         tunnel.close(_FLUSH_SECONDS)
         channel.close()
 
-    return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release)
-
-
-def _shared(channel: Channel, own: T, kind: type[T]) -> list[T]:
-    """Return the value of each rank."""
-    message = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
-    received = finish(channel.exchange(channel.tag(), [message] * channel.world_size, None, _MOST_BYTES))
-    return [msgspec.msgpack.decode(other.numpy().data, type=kind) for other in received]
+    return StreamChannel(channel.rank, streams, timeout.total_seconds(), config.dead_after, release, channel.ranks)
 
 
 def _settings() -> Config:
@@ -105,22 +96,29 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
     except KVStoreError as error:
         return None, _Offer(problem=str(error))
     try:
-        with _listen(_own_host(secret), config.gateway_port or "0") as listener:
+        with _listen(own_host(secret), config.gateway_port or "0") as listener:
             tunnel.serve(listener)
             return tunnel, _Offer(listener.getsockname()[:2])
     except AddressError as error:
         return tunnel, _Offer(problem=str(error))
 
 
-def _own_host(secret: str) -> str:
-    """Return the address of gloo's interface, else the one on the route to the master. Raises AddressError."""
-    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+def own_host(secret: str) -> str:
+    """Return the address of gloo's or NCCL's interface, else that on the route to the master. Raises AddressError."""
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or _nccl_interface()
     master = os.environ.get("MASTER_ADDR") or ("" if interface else socket.gethostname())
     try:
         return advertised_host(Config(root_uri=master, interface=interface, secret=secret))
     except AddressError as error:  # its text names the variables of stores
         lacking = f"address on interface {interface!r}" if interface else f"route to {master!r}"
         raise AddressError(f"it has no {lacking}") from error
+
+
+def _nccl_interface() -> str:
+    """Return the first interface that NCCL_SOCKET_IFNAME selects: it lists prefixes, or names after '='."""
+    wanted, names = os.environ.get("NCCL_SOCKET_IFNAME", ""), [name for _, name in socket.if_nameindex()]
+    patterns = wanted[1:].split(",") if wanted.startswith("=") else [f"{part}*" for part in wanted.split(",") if part]
+    return next((name for pattern in patterns for name in fnmatch.filter(names, pattern)), "")
 
 
 def _listen(host: str, ports: str) -> socket.socket:
@@ -137,7 +135,7 @@ def _connect(
     channel: Channel, tunnel: Tunnel | None, offer: _Offer, cleanup: contextlib.ExitStack
 ) -> dict[int, socket.socket] | None:
     """Return the stream to each other rank, or None if collectives remain in use. `cleanup` closes the streams."""
-    rank, offers = channel.rank, _shared(channel, offer, _Offer)
+    rank, offers = channel.rank, channel.all_gather_values(offer, _Offer)
     peers = [peer for peer in range(channel.world_size) if peer != rank]
     gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
     ends: dict[tuple[int, int], socket.socket] = {}  # by the rank that dials, and the rank dialed
@@ -147,7 +145,7 @@ def _connect(
     deadline = time.monotonic() + _CONNECT_SECONDS
     while True:
         own = {} if tunnel is None else {peer: tunnel.status(at, str(rank)) for peer, at in gateways.items()}
-        reports = _shared(channel, _Progress(own, tunnel is None or time.monotonic() > deadline), _Progress)
+        reports = channel.all_gather_values(_Progress(own, tunnel is None or time.monotonic() > deadline), _Progress)
         links = [report.links for report in reports]
         chosen = {pair: _quickest(pair, links) for pair in itertools.combinations(range(channel.world_size), 2)}
         unconnected = [pair for pair, direction in chosen.items() if direction is None]
@@ -155,7 +153,7 @@ def _connect(
             break
         if any(report.expired for report in reports):
             if rank == 0 or rank in unconnected[0]:
-                _warn(unconnected[0], offers, links)
+                _warn(unconnected[0], offers, links, channel.ranks)
             return None
         time.sleep(_POLL_SECONDS)
     directions = [direction for direction in chosen.values() if direction is not None]
@@ -174,17 +172,19 @@ def _quickest(pair: tuple[int, int], links: Sequence[dict[int, LinkStatus]]) -> 
     return min(connected, key=connected.__getitem__, default=None)
 
 
-def _warn(pair: tuple[int, int], offers: Sequence[_Offer], links: Sequence[dict[int, LinkStatus]]) -> None:
+def _warn(
+    pair: tuple[int, int], offers: Sequence[_Offer], links: Sequence[dict[int, LinkStatus]], ranks: Sequence[int]
+) -> None:
     causes = []
     for dialer, dialed in itertools.permutations(pair):
         if (gateway := offers[dialed].gateway) is None:
-            causes.append(f"Rank {dialed} does not listen: {offers[dialed].problem}.")
+            causes.append(f"Rank {ranks[dialed]} does not listen: {offers[dialed].problem}.")
         elif dialed in links[dialer]:
             problem = links[dialer][dialed].problem or "no response"
-            causes.append(f"Rank {dialer} cannot reach {join_tcp(gateway[0], str(gateway[1]))}: {problem}.")
+            causes.append(f"Rank {ranks[dialer]} cannot reach {join_tcp(gateway[0], str(gateway[1]))}: {problem}.")
     log.warning(
-        "ranks %d and %d cannot open parallel connections, so gradients are sent by the process group's backend, "
+        "ranks %d and %d cannot open parallel connections, so gradients are sent by gloo, "
         "which is several times slower on a long link. %s Set GLOO_SOCKET_IFNAME to the interface that leads to the "
         "other machines, and KVSTORE_GATEWAY_PORT to a range of open ports, one for each rank of the machine",
-        *pair, " ".join(causes),
+        ranks[pair[0]], ranks[pair[1]], " ".join(causes),
     )  # fmt: skip

@@ -68,9 +68,12 @@ class Ranks:
         gradients = [gradient._replace(exempt=gradient.name in exempt) for gradient in gradients]
         return flat, self.reducers[rank].submit(flat, gradients)
 
+    def submit_all(self, tensors, exempt=()):
+        return [self.submit(rank, own, exempt) for rank, own in enumerate(tensors)]
+
     def mean(self, tensors, exempt=()):
         """Average one bucket, given each rank's tensors by name. All ranks must get the same bits."""
-        submitted = [self.submit(rank, own, exempt) for rank, own in enumerate(tensors)]
+        submitted = self.submit_all(tensors, exempt)
         for flat, job in submitted:
             job.result()
             assert torch.equal(flat.view(torch.uint8), submitted[0][0].view(torch.uint8))
@@ -78,7 +81,7 @@ class Ranks:
         return {name: part.view(tensor.shape) for (name, tensor), part in zip(tensors[0].items(), parts, strict=True)}
 
     def errors(self, tensors):
-        return [job.exception() for _, job in [self.submit(rank, own) for rank, own in enumerate(tensors)]]
+        return [job.exception() for _, job in self.submit_all(tensors)]
 
     def sent(self):
         """Return what each rank has handed to each collective since the last call."""
@@ -254,14 +257,44 @@ def test_damaged_bytes_are_refused():
     assert (type(found), found.rank) == (PayloadError, 1)
 
 
-def test_ranks_that_differ_are_told_so():
-    for found in Ranks(2, [AUTO, {**AUTO, "bits": 4}]).errors(drawn(2)):
-        assert isinstance(found, MismatchError)
-        assert "different compression_params" in str(found)
+def test_ranks_that_differ_are_told_the_name_and_the_values():
+    found = Ranks(2, [AUTO, {**AUTO, "bits": 4}]).errors(drawn(2))
+    assert [type(own) for own in found] == [MismatchError] * 2
+    assert "different compression_params: 'bits' is 4 on rank 1, but 2 on rank 0" in str(found[0])
+    ranks = Ranks(2)
+    ranks.reducers[1]._exempt = {"of.a.later.bucket"}
+    assert "'of.a.later.bucket' is exempt on rank 1, but absent on rank 0" in str(ranks.errors(drawn(2))[0])
+    found = Ranks(2).errors([{"w": torch.ones(8, 9)}, {"w": torch.ones(9, 8)}])
+    assert "'w' (float32, shape (9, 8)) on rank 1, but 'w' (float32, shape (8, 9)) on rank 0" in str(found[0])
     before, ranks = Ranks(2), Ranks(2)
     before.mean(drawn(2))
     ranks.reducers[0].load_state_dict(before.reducers[0].state_dict())
     assert all("loaded states" in str(found) for found in ranks.errors(drawn(2)))
+
+
+def same_batches(step):
+    first, other = drawn(2, seed=step)
+    return [first, other, {name: tensor * (1 + 1e-6) for name, tensor in first.items()}]
+
+
+@pytest.mark.parametrize(
+    ("gradients", "warns"),
+    [
+        (same_batches, True),
+        (lambda step: [{name: step * each for name, each in own.items()} for own in same_batches(step)], True),
+        (lambda step: drawn(3, seed=step), False),
+        (lambda step: drawn(3, seed=step) if step else same_batches(0), False),
+        (lambda _: same_batches(0), False),
+        (lambda step: [{"w": torch.full((64, 64), float(step))}] * 3, False),
+    ],
+    ids=["same batches", "zero at first", "own batches", "one dummy batch", "constant in time", "constant elements"],
+)
+def test_ranks_that_read_the_same_batches_are_warned_once(gradients, warns, caplog):
+    ranks = Ranks(3, {"type": "fp16"})
+    for step in range(5):
+        ranks.mean(gradients(step))
+    found = [text for text in caplog.messages if "DistributedSampler" in text]
+    assert [text.startswith("ranks 0 and 2 compute the same gradients") for text in found] == [True] * warns
 
 
 def test_memory_is_flat_without_the_garbage_collector():
@@ -327,11 +360,13 @@ def test_the_recorded_state_of_version_1_resumes():
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"version": 2}, "has version 2"),
+        ({"version": 3}, "has version 3"),
         ({"codec": "topk"}, "belongs to the codec 'topk'"),
         ({"rank": 1}, "residuals of rank 1 of 3, but this is rank 0 of 3"),
         ({"parameters": {"w": {"shape": [192], "round": -1, "cuts": []}}}, "damaged"),
         ({"parameters": {"w": {"shape": [192], "round": 1, "cuts": [[191, 0]]}}}, "chunks of 'w' are invalid"),
+        ({"parameters": {"w": {"shape": [192], "round": 1, "cuts": [[192, 0, 1]]}}}, "chunks of 'w' are invalid"),
+        ({"machines": [[0, 1], [1]]}, "are not its 3 ranks"),
         ({"memory": {"v/0": {}}}, "'v/0' is not a chunk"),
         ({"memory": {"w/0": {"residual": torch.ones(3)}}}, "residual must have 64 elements.* it has 3"),
     ],
@@ -339,9 +374,10 @@ def test_the_recorded_state_of_version_1_resumes():
 def test_a_state_that_does_not_fit_changes_nothing(change, text):
     reducer, state = Reducer(parse_policy({"type": "2bit"}), 0, 3), torch.load(STATE)[0]
     reducer.load_state_dict(state)
+    before = repr(reducer.state_dict())
     with pytest.raises(CheckpointError, match=text):
         reducer.load_state_dict(state | change)
-    assert repr(reducer.state_dict()) == repr(state)
+    assert repr(reducer.state_dict()) == before
 
 
 def test_the_state_of_another_model_is_refused():

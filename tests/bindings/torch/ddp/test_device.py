@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import contextmanager
+import threading
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import ClassVar
 from unittest import mock
 
 import pytest
@@ -14,11 +16,15 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 import torch.distributed as dist  # noqa: E402
+from torch.multiprocessing.reductions import StorageWeakRef  # noqa: E402
 
 from kvstore.bindings.torch import codec_hook  # noqa: E402
-from kvstore.bindings.torch.ddp import reducer  # noqa: E402
+from kvstore.bindings.torch.ddp import connect, reducer  # noqa: E402
 from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.device import Batches  # noqa: E402
+from kvstore.bindings.torch.ddp.plan import Plan  # noqa: E402
+from kvstore.compression.batched import batch  # noqa: E402
 from kvstore.compression.policy import warm_up  # noqa: E402
 from kvstore.errors import NonFiniteError  # noqa: E402
 from tests.simulator import pretend  # noqa: E402
@@ -39,17 +45,20 @@ class Weights(torch.nn.Module):
 
 
 class Nccl:
-    """Stands in for ProcessGroupNCCL: it takes tensors of the device only."""
+    """Stands in for ProcessGroupNCCL: it takes tensors of the device only, and notes which thread calls it."""
+
+    calls: ClassVar = []
 
     class Options:
         pass
 
     def __init__(self, store, rank, size, options):
         self.gloo = dist.ProcessGroupGloo(store, rank, size, options._timeout)
-        self.rank, self.size, self.abort = self.gloo.rank, self.gloo.size, self.gloo.abort
+        self.rank, self.size, self.abort, self.shutdown = self.gloo.rank, self.gloo.size, mock.Mock(), mock.Mock()
 
     def alltoall_base(self, received, sent, *rest):
         assert received.device.type == sent.device.type == pretend.NAME
+        self.calls.append(("hook", threading.current_thread().name))
         return self.gloo.alltoall_base(pretend._on_host(received), pretend._on_host(sent), *rest)
 
 
@@ -62,7 +71,8 @@ def run(device, hook, steps=(0,), shapes=SHAPES, dtype=torch.float32, poison=Fal
     def counted(state, bucket):
         with pretend.counting() as counts:
             future = hook(state, bucket)
-            hook._reducer._thread.submit(int).result()
+            with suppress(RuntimeError, NonFiniteError):  # backward raises it
+                future.wait()
         inside.append(counts)
         return future
 
@@ -110,23 +120,120 @@ def device_only(backend):
     assert {call.args[0].device.type for call in broadcast.mock_calls} == {pretend.NAME}
 
 
+@contextmanager
+def on_two_machines():
+    """Ranks 0 and 2 share a machine."""
+    with mock.patch.dict(os.environ, GROUP_RANK=str(dist.get_rank() % 2)):
+        yield
+
+
 def check_crossings(device):
     shapes = [(300, 256), (256,)]
-    n, rows = 300 * 256 + 256, 300
+    n = 300 * 256 + 256
     wanted, _ = run("cpu", codec_hook(), shapes=shapes)
-    with device_only("gloo"):
-        got, counts = run(device, codec_hook(), shapes=shapes)
-    assert torch.equal(got, wanted)
-    assert n / 8 < counts.bytes_to_host < n / 2.5  # of the 4 n bytes of the gradient
-    with device_only("nccl"):
-        got, counts = run(device, codec_hook(), shapes=shapes)
+    for backend in ("gloo", "nccl"):
+        with device_only(backend):
+            got, counts = run(device, codec_hook(), shapes=shapes)
         assert torch.equal(got, wanted)
-        assert counts.bytes_to_host < 4 * rows  # which rows are zero, and the sizes that follow from that
-        for name in ("eden", "2bit"):
-            _, counts = run(device, codec_hook({"type": name}), [0, 1], shapes)
-            assert counts.to_host == [], name
-        few, many = (run(device, codec_hook(), [0], [(64, 128), (64,)] * count)[1].operations for count in (24, 48))
-        assert many.total() == few.total()
+        assert n / 8 < counts.bytes_to_host < n / 2.5  # of the 4 n bytes of the gradient
+    assert not Nccl.calls, "on one machine, all exchanges are in the background"
+    few, many = (run(device, codec_hook(), [0], [(64, 128), (64,)] * count)[1].operations for count in (24, 48))
+    assert many.total() == few.total()
+
+
+def check_machines(device):
+    with on_two_machines():
+        wanted, _ = run("cpu", codec_hook())
+        with device_only("nccl"):
+            got, counts = run(device, codec_hook())
+            poisoned, _ = run(device, codec_hook(), poison=True)
+    assert torch.equal(got, wanted)
+    assert counts.bytes_to_host < len(got) / 2, "the sum within the machine stays on the device"
+    assert poisoned.isnan().all()
+
+
+class AllReducesInBackward(torch.autograd.Function):
+    """As SyncBatchNorm does."""
+
+    @staticmethod
+    def forward(_, inputs):
+        return inputs.clone()
+
+    @staticmethod
+    def backward(_, gradient):
+        Nccl.calls.append(("user", threading.current_thread().name))
+        dist.all_reduce(torch.zeros(1))
+        return gradient
+
+
+class Normalized(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.unused = torch.nn.Linear(64, 64, bias=False)  # its bucket is the last, and is skipped
+        self.layers = torch.nn.ModuleList(torch.nn.Linear(64, 64, bias=False) for _ in range(3))
+
+    def forward(self, inputs):
+        for layer in self.layers:
+            inputs = AllReducesInBackward.apply(layer(inputs))
+        return inputs
+
+
+def check_order_of_nccl_calls(_):
+    """Only backward's thread uses NCCL, so its order is that of the graph.
+
+    DDP needs pinned memory to skip buckets on a device. So the model is on the CPU, and NCCL passes for its backend.
+    """
+    net = Normalized()
+    ddp = torch.nn.parallel.DistributedDataParallel(
+        net, bucket_cap_mb=0.01, find_unused_parameters=True, skip_all_reduce_unused_params=True
+    )
+    ddp.register_comm_hook(None, codec_hook())
+    with on_two_machines(), mock.patch.object(dist, "get_backend_config", lambda _: "cpu:nccl"):
+        for _ in range(2):
+            Nccl.calls.clear()
+            ddp(torch.full((2, 64), 1.0 + dist.get_rank())).sum().backward()
+    assert [caller for caller, _ in Nccl.calls] == ["user", "hook"] * 3, Nccl.calls
+    assert len({thread for _, thread in Nccl.calls}) == 1
+    (channel,) = connect._NCCL.values()
+    connect._shut_down(channel)
+    assert channel.backend.shutdown.call_count == 1
+    assert not channel.backend.abort.called
+
+
+def peak_scratch_bytes(device, matrices):
+    """The most bytes that the hook has on the device at once, in DDP's first step, whose one bucket is the model."""
+    hook, live, peak, alias = codec_hook(), {}, [0], pretend._alias
+    buckets = []
+
+    def tracking(tensor, device_type):
+        # A tensor of the device begins as one of the host.
+        if tensor.is_cpu and buckets and tensor.untyped_storage().data_ptr() not in buckets:
+            for key in [key for key, (ref, _) in live.items() if ref.expired()]:
+                del live[key]
+            storage = tensor.untyped_storage()
+            live.setdefault(storage.data_ptr(), (StorageWeakRef(storage), storage.nbytes()))
+            peak[0] = max(peak[0], sum(size for _, size in live.values() if size >= 2**12))
+        return alias(tensor, device_type)
+
+    def watched(state, bucket):
+        buckets.append(pretend._on_host(bucket.buffer()).untyped_storage().data_ptr())
+        future = hook(state, bucket)
+        future.wait()
+        buckets.clear()
+        return future
+
+    ddp = torch.nn.parallel.DistributedDataParallel(Weights([(128, 128)] * matrices, device, torch.float32))
+    ddp.register_comm_hook(None, watched)
+    with mock.patch.object(pretend, "_alias", tracking), mock.patch.object(batch, "SLAB", 2**15):
+        ddp([torch.randn(128, 128).to(device)] * matrices).backward()
+    return peak[0]
+
+
+def check_scratch_memory(device):
+    for layout in (nullcontext, on_two_machines):
+        with layout(), device_only("nccl"):
+            small, large = (peak_scratch_bytes(device, matrices) for matrices in (5, 15))
+        assert 0 < large < 1.25 * small, (small, large)
 
 
 def main(folder):
@@ -138,7 +245,8 @@ def main(folder):
     both = f"cpu:gloo,{pretend.NAME}:gloo"
     dist.init_process_group(both, init_method=f"file://{folder}/met", rank=rank, world_size=3)
     check_results(device, dist.new_group(backend="cpu:gloo"))
-    check_crossings(device)
+    for check in (check_crossings, check_machines, check_order_of_nccl_calls, check_scratch_memory):
+        check(device)
     dist.destroy_process_group()
     for _ in range(0 if rank else 2):
         assert os.wait()[1] == 0
@@ -156,17 +264,45 @@ def test_gradients_are_encoded_on_their_device(tmp_path, preloaded):
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
+def test_looking_up_batches_is_linear_in_the_model(monkeypatch):
+    monkeypatch.setattr("kvstore.bindings.torch.ddp.device.Batch", mock.Mock())
+    hashed = []
+
+    class Name(str):
+        __slots__ = ()
+
+        def __hash__(self):
+            hashed.append(self)
+            return super().__hash__()
+
+    def hashes_in_a_step(buckets):
+        plan, batches = Plan(reducer.parse_policy(AUTO).default, 4), Batches()
+        gradients = [Names().gradient(Name(number), (64, 64), torch.ones(1)) for number in range(buckets)]
+        batches.get(plan.next_round(gradients), "cpu")
+        for _ in range(3):
+            hashed.clear()
+            for gradient in gradients:
+                batches.get(plan.next_round([gradient]), "cpu")
+        assert len(batches._batches) == buckets, "the layout of the first step is dropped"
+        return len(hashed)
+
+    assert hashes_in_a_step(40) <= 4.4 * hashes_in_a_step(10)
+
+
 def test_the_thread_waits_for_backward_and_the_caller_for_the_thread(monkeypatch):
     """The calls that order CUDA streams, seen by a stand-in for `torch.cuda`."""
     cuda = mock.MagicMock()
     monkeypatch.setattr(reducer, "_stream_module", lambda _: cuda)
-    own, flat = reducer.Reducer(reducer.parse_policy(AUTO), 0, 1), torch.ones(5)
-    own.connect_by(lambda: Channel(cuda.connect(), flat.device))
-    cuda.connect.return_value = mock.Mock(rank=lambda: 0, size=lambda: 1)
+    own, flat = reducer.Reducer(reducer.parse_policy(AUTO), 0, 1), torch.arange(5.0)
+    own.connect_by(lambda: Channel(mock.Mock(rank=lambda: 0, size=lambda: 1)))
     own.submit(flat, [Names().gradient("w", (5,), flat)]).result()
-    assert [name for name, _, _ in cuda.mock_calls] == [
-        "current_stream", "current_stream().record_event", "set_device", "Stream", "Stream().wait_event",
-        "stream", "stream().__enter__", "connect", "stream().__exit__", "Stream().synchronize",
+    assert cuda.Stream.call_count == 1
+    cuda.reset_mock()
+    monkeypatch.setattr(reducer, "all_reduce", lambda *_: cuda.all_reduce() and ())
+    own.submit(flat, [Names().gradient("w", (5,), flat)]).result()
+    assert [name for name, _, _ in cuda.mock_calls if "bool" not in name] == [
+        "current_stream", "current_stream().record_event", "set_device", "Stream().wait_event",
+        "stream", "stream().__enter__", "all_reduce", "stream().__exit__", "Stream().synchronize",
     ]  # fmt: skip
     cuda.Stream().wait_event.assert_called_once_with(cuda.current_stream().record_event())
 

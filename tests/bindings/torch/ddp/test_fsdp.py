@@ -16,11 +16,17 @@ from kvstore.errors import ParameterError  # noqa: E402
 
 DEVICES = """
 import json, os, sys
+from datetime import timedelta
+from unittest import mock
+import pytest
 import torch
 import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from kvstore.bindings.torch import average_shards
+from kvstore.bindings.torch.ddp import fsdp
+from kvstore.bindings.torch.ddp.channel import Channel
+from kvstore.errors import ParameterError
 
 def model(seed):
     torch.manual_seed(seed)
@@ -62,19 +68,76 @@ def check_options():
     resumed.load_state_dict(saved)
     second = gradients(other)
     assert all(map(torch.equal, gradients(net), second)) and not torch.equal(first[1], second[1])
-    found, between = [], mesh["machines"].get_group()
+    found = []
     for switch in ("set_requires_gradient_sync", "set_requires_all_reduce"):
         net, state = sharded({"type": "eden"}, exempt="0.*")
-        before = between._get_sequence_number_for_group()
-        found.append((gradients(net, 3, switch), (state.bytes_sent, between._get_sequence_number_for_group() - before)))
+        found.append((gradients(net, 3, switch), state.bytes_sent))
     (wanted, sent), (got, also_sent) = found
-    assert sent == also_sent and min(sent) > 0
+    assert sent == also_sent and sent > 0
     torch.testing.assert_close(got[0], wanted[0])
     assert got[0].any(1).sum() == 7 and got[1].ne(0).all()
     assert all((one - other).norm() < 0.05 * other.norm() for one, other in zip(got, wanted))
 
+def stack(over, **options):
+    net = torch.nn.Sequential(*model(0), torch.nn.Linear(1, 5))
+    for module in (net[0], net[2], net):
+        fully_shard(module, mesh=over, **options)
+    return net
+
+def stack_gradients(net):
+    net.zero_grad()
+    for last in (False, True):
+        net.set_requires_all_reduce(last)
+        net(torch.arange(6.0) * (rank + last)).square().sum().backward()
+    return torch.cat([weight.grad.full_tensor().flatten() for weight in net.parameters()])
+
+def check_hsdp():
+    between = mesh["machines"].get_group()
+    for divisor in (None, 8.0):
+        native, net = stack(mesh), stack(mesh, reshard_after_forward=True)
+        for module in (native[0], net[0]) if divisor else ():
+            module.set_force_sum_reduction_for_comms(True)
+            module.set_gradient_divide_factor(divisor)
+        wanted, state = stack_gradients(native), average_shards(net, exempt="*")
+        before = between._get_sequence_number_for_group()
+        torch.testing.assert_close(stack_gradients(net), wanted)
+        assert between._get_sequence_number_for_group() == before, "HSDP's own all-reduce ran"
+        assert 0 < state.stats()["total"]["raw_bytes"] < state.bytes_sent
+    for over, group in ((mesh["devices"], None), (mesh, mesh["devices"].get_group())):
+        with pytest.raises(ParameterError, match="process_group"):
+            average_shards(stack(over), group)
+
+def check_replicas_within_machines():
+    replicated = init_device_mesh("cpu", (4, 1), mesh_dim_names=("replicate", "shard"))
+    net = stack(replicated)
+    state = average_shards(net, exempt="*")
+    torch.testing.assert_close(stack_gradients(net), stack_gradients(stack(replicated)))
+    assert state.state_dict()["machines"] == [[0, 1], [2, 3]]
+
+def check_backward_goes_on():
+    # The second machine begins backward only when the first has reached its first layer.
+    net, store = stack(mesh), torch.distributed.FileStore(f"{sys.argv[1]}/events", -1)
+    average_shards(net)
+    net[0].register_forward_hook(
+        lambda _, __, output: output.register_hook(lambda _: store.set(f"reached {rank}", "")) and None
+    )
+    loss = net(torch.ones(6)).sum()
+    if rank >= 2:
+        store.wait(["reached 0", "reached 1"], timedelta(seconds=60))
+    loss.backward()
+
+def check_broadcast_in_bounded_exchanges():
+    net = model(rank // 2)
+    fully_shard(net, mesh=mesh)
+    sizes, plain = [], Channel.all_to_all
+    counting = lambda channel, sent, *rest: sizes.append(len(sent)) or plain(channel, sent, *rest)
+    with mock.patch.object(fsdp, "_BROADCAST_BYTES", 200), mock.patch.object(Channel, "all_to_all", counting):
+        average_shards(net)
+    assert max(sizes) <= 200 and torch.equal(net[0].weight.full_tensor(), model(0)[0].weight)
+
 torch.set_num_threads(1)
 rank = sum((1 << bit) * (os.fork() == 0) for bit in range(2))
+os.environ["GROUP_RANK"] = str(rank // 2)
 torch.distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/met", rank=rank, world_size=4)
 mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("machines", "devices"))
 alone = model(0)
@@ -90,6 +153,10 @@ for codec in ({"type": "fp16"}, {"type": "auto"}):
     error = max(float((one - other).abs().max()) for one, other in zip(weights, alone.state_dict().values()))
     found[codec["type"]] = [error, *(float(weight.double().sum()) for weight in weights)]
 check_options()
+check_hsdp()
+check_replicas_within_machines()
+check_backward_goes_on()
+check_broadcast_in_bounded_exchanges()
 with open(f"{sys.argv[1]}/{rank}.json", "w") as file:
     json.dump(found, file)
 torch.distributed.destroy_process_group()

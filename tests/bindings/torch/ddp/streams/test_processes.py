@@ -120,9 +120,12 @@ def check_fsdp(rank):
     for dtype, late in ((None, 4 * 3 + 1), (torch.bfloat16, 4 * 3 + 1), (torch.float16, 0)):
         policy = MixedPrecisionPolicy(reduce_dtype=dtype)
         with mock.patch.object(fsdp, "_add_to_gradients", wraps=fsdp._add_to_gradients) as added:
-            wanted = shard_gradients(rank, sharded(rank, mesh, policy)[0])
-            assert added.call_count == 0
-            with distant(), mock.patch.object(dist, "broadcast", side_effect=AssertionError):
+            with mock.patch.object(fsdp._ShardHook, "_can_add_later", return_value=False):
+                wanted = shard_gradients(rank, sharded(rank, mesh, policy)[0])
+            assert identical(shard_gradients(rank, sharded(rank, mesh, policy)[0]), wanted), dtype
+            assert added.call_count == late, (dtype, added.call_count)
+            added.reset_mock()
+            with distant():
                 net, _ = sharded(rank, mesh, policy)
             assert identical(shard_gradients(rank, net), wanted), dtype
             assert added.call_count == late, (dtype, added.call_count)

@@ -1,0 +1,105 @@
+"""Finds the machines of a process group, and opens the channels of the all-reduce between its ranks.
+
+Exchanges run in a background thread while backward goes on. They would interleave differently on each rank with the
+collectives of DDP, SyncBatchNorm or the program, which one communicator does not allow, and NCCL not even several. So
+the background has communicators of its own, and never NCCL's. They are built from the group's store, because
+`new_group` would need the processes outside the group too.
+"""
+
+from __future__ import annotations
+
+import atexit
+import secrets
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, sending_device, timeout_of, uses_nccl
+from kvstore.bindings.torch.ddp.layout import Layout
+from kvstore.bindings.torch.ddp.machine import Machine
+from kvstore.bindings.torch.ddp.streams.connect import fastest, own_host
+from kvstore.bindings.torch.machines import find_machines
+from kvstore.config import Config
+from kvstore.errors import AddressError
+from kvstore.network.addresses import is_loopback, outward_host
+
+_NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
+"""The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
+ranks have to shut it down together, and the garbage collector would not."""
+
+
+def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | None]:
+    """Return a channel among all ranks, and this rank's machine unless the layout is flat.
+
+    Every rank calls it, where it may issue collectives on `group`. `device` holds the gradients. Raises as `fastest`.
+    """
+    with reporting(group.rank()):
+        return _Connector(group, sending_device(group, device)).connect()
+
+
+class _Connector:
+    def __init__(self, group: Any, device: torch.device) -> None:
+        self._group = group
+        self._device = device
+        self._timeout = timeout_of(group, device)
+        self._machines = find_machines(group, device)
+        name = torch.tensor([secrets.randbits(63)], device=device)  # the store may have the keys of an earlier run
+        dist.broadcast(name, group=group, group_src=0)
+        self._name = str(int(name))
+
+    def connect(self) -> tuple[BaseChannel, Machine | None]:
+        layout = Layout.of(self._machines)
+        everyone = self._gloo("all", range(layout.world_size))
+        if layout.is_flat:
+            return fastest(everyone, self._timeout), None
+        machine, local_rank = layout.place(self._group.rank())
+        local, rail = layout.machines[machine], None
+        sums = self._nccl(local) if uses_nccl(self._group, self._device) else self._gloo("sums", local)
+        messages = self._gloo("messages", local)
+        if local_rank < layout.rails:
+            rail = fastest(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)
+        return everyone, Machine(layout, sums, messages, rail)
+
+    def _place(self, purpose: str, ranks: Sequence[int]) -> tuple[Any, int, int]:
+        """Return the store, rank and size for a new backend."""
+        parent = dist.distributed_c10d._get_process_group_store(self._group)
+        store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
+        return store, ranks.index(self._group.rank()), len(ranks)
+
+    def _gloo(self, purpose: str, ranks: Sequence[int]) -> Channel:
+        options: Any = self._timeout
+        if "gloo" not in dist.get_backend_config(self._group):
+            # Gloo would listen at the address of the host name, which often is a loopback address.
+            with suppress(AddressError):
+                device = dist.ProcessGroupGloo.create_device(hostname=self._host())
+                options = dist.ProcessGroupGloo._Options()
+                options._devices, options._timeout = [device], self._timeout
+        return Channel(dist.ProcessGroupGloo(*self._place(purpose, ranks), options), ranks=ranks)
+
+    def _host(self) -> str:
+        host = own_host(self._name)
+        if is_loopback(host) and len(self._machines) > 1:
+            with suppress(AddressError):
+                return outward_host(Config())
+        return host
+
+    def _nccl(self, ranks: Sequence[int]) -> Channel:
+        if self._group not in _NCCL or _NCCL[self._group].backend is None:
+            options = dist.ProcessGroupNCCL.Options()
+            options._timeout = self._timeout
+            backend = dist.ProcessGroupNCCL(*self._place("sums", ranks), options)
+            _NCCL[self._group] = Channel(backend, self._device, ranks)
+            atexit.register(_shut_down, _NCCL[self._group])
+        return _NCCL[self._group]
+
+
+def _shut_down(channel: Channel) -> None:
+    """Let NCCL finish its work. After an uncaught exception it is aborted, since the other ranks may never come."""
+    if channel.backend is None or hasattr(sys, "last_value"):
+        channel.close()
+    else:
+        channel.backend.shutdown()

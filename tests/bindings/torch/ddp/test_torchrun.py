@@ -1,0 +1,75 @@
+"""The hooks under torchrun with four ranks, which pass for two machines: over gloo, and over NCCL if there are GPUs."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.scripts.test_examples import run_program
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+PROGRAM = """
+import os
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from kvstore.bindings.torch import average_shards, codec_hook
+
+rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+os.environ["GROUP_RANK"] = str(2 * rank // size)
+if DEVICE == "cuda":
+    torch.cuda.set_device(rank)
+dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+
+def model():
+    torch.manual_seed(0)
+    norm = torch.nn.SyncBatchNorm if DEVICE == "cuda" else torch.nn.LayerNorm  # the former needs a GPU
+    layers = [layer for _ in range(3) for layer in (torch.nn.Linear(128, 128, bias=False), norm(128))]
+    return torch.nn.Sequential(*layers).to(DEVICE)
+
+def gradients(net, whole=lambda gradient: gradient):
+    for step in range(3):
+        torch.manual_seed(10 * step + rank)
+        net.zero_grad()
+        (net(torch.randn(64, 128).to(DEVICE)) * torch.randn(64, 128).to(DEVICE)).sum().backward()
+    return torch.cat([whole(weight.grad).flatten() for weight in net.parameters()])
+
+def check(found):
+    first = found.clone()
+    dist.broadcast(first, 0)
+    assert torch.equal(found, first), "the ranks differ"
+    assert 0.2 < (found - wanted).norm() / wanted.norm() < 0.5
+
+wanted = gradients(torch.nn.parallel.DistributedDataParallel(model()))
+ddp, hook = torch.nn.parallel.DistributedDataParallel(model(), bucket_cap_mb=0.05), codec_hook()
+ddp.register_comm_hook(None, hook)
+check(gradients(ddp))
+sent = torch.tensor([hook.bytes_sent], device=DEVICE)
+dist.all_reduce(sent)
+assert 2 < 8 * int(sent) / (2 * 3 * len(wanted)) < 3, "bits per element from one machine to the other"
+
+net, mesh = model(), init_device_mesh(DEVICE, (2, size // 2), mesh_dim_names=("machines", "devices"))
+for module in (net[0], net[2], net):
+    fully_shard(module, mesh=mesh)
+average_shards(net)
+check(gradients(net, lambda gradient: gradient.full_tensor()))
+dist.destroy_process_group()
+"""
+
+
+def test_two_machines_on_cpus(tmp_path, preloaded):
+    (program := tmp_path / "program.py").write_text(f"DEVICE = 'cpu'\n{PROGRAM}")
+    run_program("torchrun --nproc-per-node 4 train.py", program, preloaded)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("ranks", [2, 4])
+def test_two_machines_on_gpus(ranks, tmp_path):
+    if torch.cuda.device_count() < ranks:
+        pytest.skip(f"the all-reduce over NCCL between {ranks} ranks needs {ranks} GPUs")
+    (program := tmp_path / "program.py").write_text(f"DEVICE = 'cuda'\n{PROGRAM}")
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", program]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
