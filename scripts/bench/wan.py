@@ -3,6 +3,7 @@
 \b
     python scripts/bench/wan.py exchange continent ocean home      # as root; under torchrun
     python scripts/bench/wan.py exchange ocean --launch            # `gradkv launch` and `join`, both behind NAT
+    python scripts/bench/wan.py exchange continent --per-host 1 --per-host 2 --only hook --only optimizer
     python scripts/bench/wan.py tcp ocean -c 1 -c 8 -c 32          # plain TCP, to check the links themselves
 
 docs/measured/wan.md describes the links and the method.
@@ -10,6 +11,7 @@ docs/measured/wan.md describes the links and the method.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -71,6 +73,7 @@ class Job(NamedTuple):
     rounds: int = 5
     pause: float = 2.0
     launch: bool = False
+    per_host: int = 1
 
 
 class Figures(NamedTuple):
@@ -139,6 +142,7 @@ def start(job: Job, started: Hosts, folder: Path, log: Path) -> None:
         output: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
         if not job.launch:
             torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={job.workers}"]
+            torchrun.append(f"--nproc-per-node={job.per_host}")
             for host in range(job.workers):
                 started.start(host, [*torchrun, f"--master-addr={FIRST}", f"--node-rank={host}", *program], **output)
             return
@@ -166,7 +170,8 @@ def measure(job: Job, link: Link) -> Figures:
             return [[list(map(float, line.split())) for line in worker] for worker in lines]
 
         start(job, started, folder, log)
-        wait_until(lambda: sum(map(len, marks())) == job.workers * (1 + WARM + job.rounds), marks, started, log)
+        expected = job.workers * job.per_host * (1 + WARM + job.rounds)
+        wait_until(lambda: sum(map(len, marks())) == expected, marks, started, log)
         return figures(marks(), job.pause)
 
 
@@ -217,24 +222,34 @@ _congestion = click.option("--congestion", default="cubic", help="TCP's congesti
 @_profiles
 @click.option("--only", multiple=True, type=click.Choice(list(SYSTEMS)), help="Run only these; may be repeated.")
 @click.option("--millions", type=click.FloatRange(3), default=50.0, help="Parameters, rounded to whole layers.")
-@click.option("--workers", type=click.IntRange(2), default=2, help="Hosts, each with one worker.")
+@click.option("--workers", type=click.IntRange(2), default=2, help="Hosts.")
+@click.option("--per-host", type=click.IntRange(1), multiple=True, default=[1], help="Ranks on each host; repeatable.")
 @click.option("--launch", is_flag=True, help="Use `gradkv launch` and `join` behind NAT, in place of torchrun.")
 @_rounds
 @_pause
 @_congestion
-def exchange(profiles: list[str], only: list[str], millions: float, congestion: str, **options: Any) -> None:
+def exchange(
+    profiles: list[str], only: list[str], millions: float, congestion: str, per_host: list[int], **options: Any
+) -> None:
     """Time each system's exchange of a model's gradients."""
     possible = WITH_SERVERS if options["launch"] else tuple(SYSTEMS)
     if others := set(only) - set(possible):
         raise click.UsageError(f"--launch cannot run {', '.join(sorted(others))}: DDP does not connect through NAT")
+    if options["launch"] and set(per_host) != {1}:
+        raise click.UsageError("--launch runs one rank on each host: leave out --per-host")
     codecs = {"auto": plan.measure_codec("auto", options["workers"])}  # this also compiles the kernels, once for all
     powersgd = plan.measure_powersgd()
     blocks = round(millions * 1e6 / BLOCK_SIZE)
-    click.echo(f"{blocks * BLOCK_SIZE / 1e6:.1f} million parameters, {options['workers']} workers\n")
-    echo_head("link", "system", "limit, s", "exchange, s", "times the limit", "start-up, s", "bits sent", "`plan`, s")
+    click.echo(f"{blocks * BLOCK_SIZE / 1e6:.1f} million parameters, {options['workers']} hosts\n")
+    heads = "limit, s", "exchange, s", "times the limit", "start-up, s", "bits sent", "`plan`, s"
+    echo_head("link", "system", *heads)
     for profile in profiles:
-        for system in only or [name for name in possible if name != "ddp"]:
-            job, link = Job(system, blocks, **options), replace(PROFILES[profile], congestion=congestion)
+        for system, ranks in itertools.product(only or [name for name in possible if name != "ddp"], per_host):
+            job, link = (
+                Job(system, blocks, per_host=ranks, **options),
+                replace(PROFILES[profile], congestion=congestion),
+            )
+            label = SYSTEMS[system] + (f", {ranks} ranks per host" if ranks > 1 else "")
             found, least = measure(job, link), limit(job, link)
             planned = plan.Job(
                 job.workers, blocks * BLOCK_SIZE, 0, link.up * 125e3, link.rtt, link.loss, link.down * 125e3
@@ -242,7 +257,7 @@ def exchange(profiles: list[str], only: list[str], millions: float, congestion: 
             way = next(way for way in plan.ways(planned, codecs, powersgd) if way.name == PLANNED[system])
             predicted = "" if job.launch else f"{way.round_seconds(planned):.2f}"
             click.echo(
-                f"| `{profile}` | {SYSTEMS[system]} | {least:.2f} | {found.seconds:.2f} | {found.seconds / least:.1f} "
+                f"| `{profile}` | {label} | {least:.2f} | {found.seconds:.2f} | {found.seconds / least:.1f} "
                 f"| {found.start_up:.1f} | {8 * found.sent / (blocks * BLOCK_SIZE):.2f} | {predicted} |"
             )
 
