@@ -229,8 +229,13 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             directory = Path(run.enter_context(tempfile.TemporaryDirectory(prefix="_local-steps-", dir=run.output_dir)))
             self._cycle.save(directory)
             self._before_finish = step, directory
+        self._finish()
+
+    def _finish(self) -> None:
+        """Finish once per step: it is a collective, and separate Trainers reach it by different numbers of events."""
         self._flush()
-        self._cycle.finish()
+        if self._cycle.unfinished:
+            self._cycle.finish()
 
     def _state_before_finish(self, step: int) -> Path | None:
         return self._before_finish[1] if self._before_finish and self._before_finish[0] == step else None
@@ -243,6 +248,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             self._finish_resumably(run)
         if (saved := self._state_before_finish(run.trainer.state.global_step)) is None:
             super()._before_save()
+            if run.trainer.args.world_size > 1:  # unlike the process group's barrier, it outlasts a slow download
+                self._cycle.local.kvstore.barrier()
             return
         self._saved = run.checkpoint_dir
         self._saved.mkdir(parents=True, exist_ok=True)
@@ -251,8 +258,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
 
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
         if "train_loss" in logs:  # the final summary includes the last round
-            self._flush()
-            self._cycle.finish()
+            self._finish()
         super()._add_metrics(interval, logs)
 
     def _flush(self) -> None:
