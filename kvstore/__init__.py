@@ -54,7 +54,7 @@ from kvstore.store import KVStore
 
 if TYPE_CHECKING:
     from kvstore.local_steps.diloco import LocalSteps
-    from kvstore.optimizer.qsvrg import QSVRG
+    from kvstore.qsvrg import QSVRG
     from kvstore.values.rows import RowSparse
     from kvstore.values.seeded import SeededTable
 
@@ -78,7 +78,7 @@ def __dir__() -> list[str]:
 def __getattr__(name: str) -> Any:
     """Import the classes that need NumPy on first use."""
     modules = {
-        "LocalSteps": "local_steps.diloco", "QSVRG": "optimizer.qsvrg", "RowSparse": "values.rows",
+        "LocalSteps": "local_steps.diloco", "QSVRG": "qsvrg", "RowSparse": "values.rows",
         "SeededTable": "values.seeded",
     }  # fmt: skip
     if name in modules:

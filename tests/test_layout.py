@@ -30,6 +30,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "bindings/",
         "compression/batched/",
         "compression/kernels/torch/",
+        "kvstore/compat/torch_files.py",
         "kvstore/launchers/process_group.py",
         "kvstore/launchers/torchrun.py",
         "kvstore/values/arrays.py",
@@ -48,10 +49,12 @@ LAYERS = (
     ("values",),
     ("network",),
     ("machines",),
+    ("optimizer",),
+    ("checkpoint",),
     ("base",),
     ("store",),
-    ("optimizer",),
-    ("checkpoint", "local_steps"),
+    ("agreement",),
+    ("local_steps", "qsvrg"),
     ("local", "distributed", "gossip", "launchers"),
     ("factory",),
     ("__init__",),
@@ -242,6 +245,36 @@ def test_nothing_that_runs_received_bytes() -> None:
             if named or flagged:
                 wrong.append(f"{module.path}:{call.lineno} {ast.unparse(call)[:60]}")
     assert wrong == []
+
+
+def test_only_the_reader_of_old_files_unpickles_and_nothing_pickles() -> None:
+    """`torch.save` and the collectives of objects pickle too."""
+    pickling = re.compile(r"torch\.(load|save)|.*\.\w+_object(_list)?")
+    found = {
+        (module.path, name)
+        for module in product()
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and pickling.fullmatch(name := ast.unparse(node))
+    }
+    assert found == {("kvstore/compat/torch_files.py", "torch.load")}
+
+
+def test_the_torch_binding_does_not_import_the_bindings_of_frameworks() -> None:
+    inner = [module for module in product() if below(module.name, "kvstore.bindings.torch")]
+    outer = tuple(f"kvstore.bindings.{name}" for name in ("frameworks", "huggingface", "accelerate", "lightning"))
+    assert [module.path for module in inner if any(found.target.startswith(outer) for found in imports(module))] == []
+
+
+def test_bindings_and_local_steps_use_no_private_member_of_a_store() -> None:
+    private = re.compile(r"(.*\.)?_?(kv|kvstore|store)\._[a-z]\w*")
+    found = [
+        f"{module.path}:{node.lineno} {ast.unparse(node)}"
+        for module in product()
+        if layer_name(module.name) in ("bindings", "local_steps")
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and private.fullmatch(ast.unparse(node))
+    ]
+    assert found == []
 
 
 def test_import_kvstore_loads_nothing_heavy() -> None:

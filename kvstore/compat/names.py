@@ -25,6 +25,7 @@ MODULES = {
     "kvstore.optimizer.local_steps": "kvstore.local_steps.diloco",
     "kvstore.optimizer.outer": "kvstore.local_steps.outer",
     "kvstore.optimizer.pace": "kvstore.local_steps.balance",
+    "kvstore.optimizer.qsvrg": "kvstore.qsvrg",
     "kvstore.server.shard.saving.snapshot": "kvstore.server.shard.checkpoint.periodic",
     "kvstore.server.shard.saving.state": "kvstore.server.shard.checkpoint.chunk_state",
     "kvstore.server.shard.snapshot": "kvstore.server.shard.checkpoint.periodic",

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from kvstore.agreement import agree_on_settings
 from kvstore.compression.policy import RAW
 from kvstore.compression.registry import params_to_strings, parse_params, type_name
-from kvstore.optimizer.agreement import agree_on_settings
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore

@@ -30,10 +30,10 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
+from kvstore.agreement import agree_on_settings
 from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import parse_params
-from kvstore.optimizer.agreement import agree_on_settings
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 
