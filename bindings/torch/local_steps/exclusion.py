@@ -41,7 +41,7 @@ def warn_of_late_wrapper(parameters: Parameters) -> None:
 
 def _warn(names: list[str], consequence: str) -> None:
     if dist.get_rank() == 0:
-        log.warning("DDP does not cover %d tensors of the model, such as %r, %s", len(names), names[0], consequence)
+        log.warning("DDP does not cover %r (%d tensors in all), %s", names[0], len(names), consequence)
 
 
 def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -> list[str]:

@@ -38,6 +38,7 @@ PUBLICATION_TIMEOUT = 1800.0
 SPARE_BYTES = 2**21
 """Room on the servers for buffers that grow. Keys cannot be resized once rank 0 is lost."""
 _KEY = f"{BROADCAST}final state"
+_TRAINED_PREFIX = f"{BROADCAST}trained/"
 
 
 class FinalState:
@@ -69,8 +70,8 @@ class FinalState:
             data = broadcast_bytes(store, serialize(self._buffers.state_dict()))
             self._load_buffers(deserialize(data, "the buffers of rank 0"))
         if not self._are_equal("trained parameters", trained):
-            broadcast_tensors(store, trained)
-            broadcast_tensors(store, dict.fromkeys(trained, torch.empty(0)))  # frees the servers' copy
+            broadcast_tensors(store, trained, _TRAINED_PREFIX)
+            broadcast_tensors(store, dict.fromkeys(trained, torch.empty(0)), _TRAINED_PREFIX)  # frees the servers' copy
         if not frozen or self._are_equal("frozen parameters", {name: frozen[name] for name in modified}):
             return []
         broadcast_tensors(store, frozen)

@@ -91,8 +91,8 @@ class Layout:
         self._replicas: list[list[int]] = []
         """The groups to which a DDP over all processes is narrowed; empty if it is left alone."""
         self._narrow_group: Any = None
-        self._known: WeakSet[Any] = WeakSet()
-        self._narrowed: WeakSet[Any] = WeakSet()
+        self._seen_wrappers: WeakSet[Any] = WeakSet()
+        self._narrowed_wrappers: WeakSet[Any] = WeakSet()
         shards = wrappers.sharding_ranks(parameters.tensors.values())
         if not ddps and (replica_size or 1) not in (1, len(shards)):
             raise refused("replica_size", replica_size, "None, since no DDP wraps the model: wrap it first")
@@ -136,9 +136,9 @@ class Layout:
 
         Raises as the constructor.
         """
-        for ddp in self._narrowed:
+        for ddp in self._narrowed_wrappers:
             wrappers.check_hooks(ddp)
-        ddps = wrappers.wrappers_of(parameters, self._known) if self._replicas else []
+        ddps = wrappers.wrappers_of(parameters, self._seen_wrappers) if self._replicas else []
         self._narrow(ddps)
         return bool(ddps)
 
@@ -167,7 +167,7 @@ class Layout:
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
         if spanning and not _all_arrived(rendezvous, size):
             log.warning("not all processes of this DDP model created LocalSteps, so the script must update the others")
-            self._known.update(ddps)
+            self._seen_wrappers.update(ddps)
             self._join_as_worker(kvstore)
             return
         names = {name for _, name in rendezvous.values(range(size), 0)} if spanning else {None}
@@ -193,7 +193,7 @@ class Layout:
         # A checkpoint in which every process of a subgroup is a worker needs such a job to continue.
         per_process = bool(rank == 0 and path and 1 < len(own) < size and saved_by_more(path, size - 1))
         rendezvous = Rendezvous("LocalSteps", [node_name(), own, per_process])
-        nodes, groups, flags = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
+        nodes, groups, per_process_by_rank = zip(*rendezvous.values(range(size), start_timeout(config)), strict=True)
         if len(own) == size:
             replicas = split(nodes, self._replica_size)
         else:
@@ -203,7 +203,7 @@ class Layout:
         self.sharded = len(shards) > 1
         if self.sharded:
             _check_sharded(replicas, config)
-        elif len(replicas) == size or flags[0] or sum(map(len, replicas)) != size:
+        elif len(replicas) == size or per_process_by_rank[0] or sum(map(len, replicas)) != size:
             self._replicas = split(nodes, self._replica_size)
             self._join_as_worker(name)
             return
@@ -226,7 +226,7 @@ class Layout:
         _SEPARATE_STORES.append(self.store)
 
     def _narrow(self, ddps: list[Any]) -> None:
-        new = [ddp for ddp in ddps if ddp not in self._known]
+        new = [ddp for ddp in ddps if ddp not in self._seen_wrappers]
         size = sum(map(len, self._replicas))
         spanning = [ddp for ddp in new if len(wrappers.ranks_of(ddp)) == size]
         for ddp in spanning:
@@ -237,8 +237,8 @@ class Layout:
                 self._narrow_group = new_subgroups(self._replicas, backend=backend)
                 self._log_narrowing(size)
             wrappers.narrow(ddp, self._narrow_group)
-            self._narrowed.add(ddp)
-        self._known.update(new)
+            self._narrowed_wrappers.add(ddp)
+        self._seen_wrappers.update(new)
         shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)
         if not isinstance(self.store, DistStore) or shared_by <= self.replica.size:
             return

@@ -178,6 +178,13 @@ def check_one_machine(state):
     check_one_model(ddp, flat(ddp))
     assert ("has 2 replicas, and this job has 4" in logged.getvalue()) == (rank == 0)
 
+    local.close()
+    net = model(0)
+    local = LocalSteps(net, **EXACT)
+    ddp = DistributedDataParallel(net[2])
+    local.step()
+    assert ("but LocalSteps shares them" in logged.getvalue()) == (rank == 0)
+
 
 class Recommender(nn.Module):
     """Each rank has a table of its own outside DDP, and a bias inside that DDP ignores."""
@@ -199,7 +206,7 @@ def check_excluded():
     local = LocalSteps(net, **EXACT)
     local.register_state(optimizer)
     assert local.replica_size == 2 and torch.equal(flat(net.table), table)
-    assert ("such as 'table.weight', so each rank keeps its own" in logged.getvalue()) == (rank == 0)
+    assert ("does not cover 'table.weight'" in logged.getvalue()) == (rank == 0)
     check_resuming(net, optimizer, local)
     local.kvstore.save(FOLDER / "excluded")
     train(net, optimizer, local, 15)
@@ -290,6 +297,7 @@ else:
     check_fsdp()
     os.environ["NODE_RANK"] = str(rank // 2)
     check_excluded()
+    check_resized_buffers()
     check_one_machine(check_ddp())
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes
 dist.barrier()

@@ -92,6 +92,18 @@ def test_a_rank_without_a_file_does_not_get_the_excluded_tensors_of_rank_0(make_
     assert "rank 1 keeps the current values of its excluded parameters, such as '0.weight'" in caplog.text
 
 
+@pytest.mark.parametrize("frozen", [False, True])
+def test_max_norm_is_training_and_no_edit(make_job, frozen, caplog):
+    def work(store, detect_edits):
+        run = Run(store, max_norm=0.5, frozen=frozen, detect_edits=detect_edits).train(14)
+        run.local.finish()
+        return run.values()
+
+    detected, undetected = (make_job(2, 1).parallel(lambda store, d=d: work(store, d)) for d in (True, False))
+    assert detected[0] == detected[1] == undetected[0]
+    assert not caplog.text
+
+
 def test_without_edit_detection_a_step_reads_no_weights(make_job, monkeypatch):
     def work(store):
         run = Run(store, detect_edits=False)
