@@ -24,9 +24,18 @@ _MESH_REMEDY = (
 )
 
 
+def instances_of(kind: type) -> list[Any]:
+    """Return the objects of a class and its subclasses.
+
+    `gc.get_objects` would also return a tuple that another thread is still building, and so crash that thread.
+    """
+    own = [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
+    return own + [found for subclass in type.__subclasses__(kind) for found in instances_of(subclass)]
+
+
 @cache
 def _all_wrappers() -> WeakSet[Any]:
-    found = WeakSet(thing for thing in gc.get_objects() if issubclass(type(thing), nn.parallel.DistributedDataParallel))
+    found = WeakSet(instances_of(nn.parallel.DistributedDataParallel))
 
     def note(module: nn.Module, name: str, submodule: nn.Module) -> None:
         if isinstance(module, nn.parallel.DistributedDataParallel):

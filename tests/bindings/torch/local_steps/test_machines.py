@@ -10,6 +10,7 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch.local_steps.layout import split
+from kvstore.bindings.torch.local_steps.wrappers import instances_of
 from kvstore.errors import ParameterError
 
 PROGRAM = str(Path(__file__).with_name("machines.py"))
@@ -31,3 +32,14 @@ def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():
     for size in 3, 4:
         with pytest.raises(ParameterError, match="a divisor of the 4 processes"):
             split("aabb", size)
+
+
+def test_instances_of_subclasses_are_found():
+    class Wrapper:
+        pass
+
+    class Subclass(Wrapper):
+        pass
+
+    wrappers = [Wrapper(), Subclass()]
+    assert instances_of(Wrapper) == wrappers
