@@ -272,7 +272,7 @@ def _process_group_timeout() -> float | None:
         return None
     group = dist.group.WORLD
     options = (getattr(group._get_backend(device), "options", None) for device in group._device_types)
-    timeouts = [found._timeout.total_seconds() for found in options if hasattr(found, "_timeout")]
+    timeouts = [getattr(found, "_timeout", timedelta()).total_seconds() for found in options]
     return min(max(timeouts, default=0.0), LONGEST) or None
 
 
