@@ -264,3 +264,16 @@ def test_a_first_model_may_take_longer_than_the_timeout():
         assert all((model == 1).all() for model in job.parallel(train))
     finally:
         job.close()
+
+
+@pytest.mark.parametrize(("seeds", "warnings"), [((1, 1), 1), ((1, 2), 0)])
+def test_workers_that_take_identical_steps_are_reported(make_job, caplog, seeds, warnings):
+    def train(store):
+        random = np.random.default_rng(seeds[store.rank])
+        weights = store.init("w", np.linspace(0, 1, 100))
+        for _ in range(3):
+            weights = store.pushpull("w", weights) + random.standard_normal(100)
+        store.close()
+
+    make_job(2).parallel(train)
+    assert caplog.text.count("workers 0, 1 sent identical updates") == warnings
