@@ -120,7 +120,7 @@ class FrozenEditCheck:
         if 0 not in workers:  # only rank 0 can broadcast; `finish` equalizes them
             return []
         tensors = {name: self._frozen[name] for name in edited if name in self._frozen}
-        reconcile(self._store, tensors)
+        reconcile_frozen(self._store, tensors)
         self.accept(tensors)
         return list(tensors)
 
@@ -132,3 +132,10 @@ class FrozenEditCheck:
 
     def _edit_id(self) -> int:
         return 1 + zlib.crc32(repr((self._interval, self._pending)).encode())
+
+
+def reconcile_frozen(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
+    """Give all workers rank 0's values, and warn if they differed. All call it with the same names."""
+    if reconcile(store, tensors) and store.rank == 0:
+        text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
+        log.warning(text, next(iter(tensors)))

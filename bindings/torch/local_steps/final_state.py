@@ -10,6 +10,7 @@ part in none. There the lowest original worker publishes its state on the server
 from __future__ import annotations
 
 import logging
+import os
 import zlib
 from collections import Counter
 from collections.abc import Mapping
@@ -26,6 +27,7 @@ from kvstore.bindings.torch.edits import fingerprint
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
 from kvstore.bindings.torch.store import broadcast_tensors
+from kvstore.config import read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError, OperationTimeoutError
 from kvstore.terms import BROADCAST
@@ -33,8 +35,6 @@ from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
 
-PUBLICATION_TIMEOUT = 1800.0
-"""Seconds to wait for a live worker to call `finish`. If it is lost, the next one publishes at once."""
 SPARE_BYTES = 2**21
 """Room on the servers for buffers that grow. Keys cannot be resized once rank 0 is lost."""
 _KEY = f"{BROADCAST}final state"
@@ -88,7 +88,9 @@ class FinalState:
         store, last_round = self._store, self._store.round
         self._finish_counts[last_round] += 1
         count = self._finish_counts[last_round]
-        for notices in self._board.poll(PUBLICATION_TIMEOUT):
+        config = read_config(os.environ, ())
+        timeout = max(config.timeout, config.peer_timeout or 0)  # if the publisher is lost, the next one takes over
+        for notices in self._board.poll(timeout):
             publisher = min(self._board.original_workers(notices) or store.workers)
             published = [n for n in notices if n.final_round == last_round and n.final_count >= count]
             if published:
@@ -101,8 +103,8 @@ class FinalState:
                 self._publish(modified, last_round, count)
                 return []
         raise OperationTimeoutError(
-            f"rank {store.rank} waited {PUBLICATION_TIMEOUT:g} s in finish() for rank {publisher}: call finish() on "
-            "every rank, after the same step", rank=publisher,
+            f"rank {store.rank} waited {timeout:g} s in finish() for rank {publisher}: call finish() on "
+            "every rank, after the same step. KVSTORE_PEER_TIMEOUT sets the limit", rank=publisher,
         )  # fmt: skip
 
     def _publish(self, modified: list[str], last_round: int, count: int) -> None:

@@ -19,11 +19,10 @@ from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.edits import Edits
-from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck
+from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck, reconcile_frozen
 from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
-from kvstore.bindings.torch.replicas import reconcile
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.distributed.store import DistStore
@@ -183,7 +182,7 @@ class Worker:
         _TRAINED_KEYS[self.kvstore].update(change.defined)
         self._edits.accept(change.defined)
         self._edits.detect(change.replaced)
-        reconcile(self.kvstore, change.frozen)
+        reconcile_frozen(self.kvstore, change.frozen)
         self._frozen_check.accept(change.frozen)
         return [*self._parameters.tensors, *self._parameters.frozen]
 

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import NonFiniteError
+from kvstore.errors import NonFiniteError, OperationTimeoutError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -143,6 +143,17 @@ def test_an_elastic_job_warns_of_what_it_cannot_equalize(make_job, caplog, monke
     make_job(2, 1, min_workers=1).parallel(work)
     assert "rank 1 differs from the others': its buffers have grown" in caplog.text
     assert "rank 1 differs from the others': parameters were modified" in caplog.text
+
+
+def test_waiting_for_a_rank_that_does_not_finish_ends(make_job, monkeypatch):
+    def work(store):
+        run = Run(store).train(4)
+        return run.finish() if store.rank else None
+
+    job = make_job(2, 1, min_workers=1)
+    monkeypatch.setenv("KVSTORE_TIMEOUT", "0.2")
+    _, error = job.errors(work)
+    assert isinstance(error, OperationTimeoutError) and "waited 0.2 s in finish() for rank 0" in str(error)
 
 
 def train_and_replace(lost):

@@ -80,7 +80,7 @@ def test_progress_before_freezing_is_averaged_once(make_job, settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"delay": 2, "fragments": 2}])
-def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, settings):
+def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, settings, caplog):
     def train(store):
         run = Run(store, frozen=True, **settings)
         run.train(1)
@@ -89,6 +89,7 @@ def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, set
         return run.net[2].weight
 
     assert all(torch.equal(weight, model(1)[2].weight) for weight in make_job(2, 1).parallel(train))
+    assert caplog.text.count("the ranks set '2.weight', or other frozen tensors, to different values") == 1
 
 
 @pytest.mark.parametrize("editor", [0, 1])
