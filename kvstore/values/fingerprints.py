@@ -6,6 +6,7 @@ the device until all are taken, so the host waits for it once.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -48,16 +49,16 @@ class FirstPushes:
                 self._finish()
             if not self._attempts:
                 return
-            if flat.shape[0] >= DISTINCT and (sample := self._sample(key, flat)) is not None:
+            if math.prod(flat.shape) >= DISTINCT and (sample := self._sample(key, flat)) is not None:
                 self._samples[key] = number, sample
-                self._elements += flat.shape[0]
+                self._elements += math.prod(flat.shape)
             if len(self._samples) == KEYS or self._elements >= ELEMENTS:
                 self._finish()
 
     @np.errstate(all="ignore")
     def _sample(self, key: Key, flat: Any) -> Any:
         """Return some elements followed by a sum over all; None for integers and for arrays on a second device."""
-        some = slice(None, None, flat.shape[0] // SAMPLE | 1)  # an odd stride misses no column of most matrices
+        some = slice(None, None, math.prod(flat.shape) // SAMPLE | 1)  # an odd stride misses no column of most matrices
         if isinstance(flat, LazyDifference):
             return np.append(flat[some].astype(np.float64), flat.norm)
         template = describe(flat, key)

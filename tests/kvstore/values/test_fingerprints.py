@@ -76,3 +76,11 @@ def test_the_host_waits_for_a_device_once(preloaded, tmp_path, pytestconfig):
     (tmp_path / "program.py").write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{ON_DEVICE}")
     done = subprocess.run([*preloaded, tmp_path / "program.py"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_pseudo_gradient_is_sampled_whatever_its_shape():
+    def of_shape(values, shape):
+        return published(*[LazyDifference(values.reshape(shape), np.zeros(shape, np.float32))] * 2)
+
+    assert of_shape(NOISE[:1], ()) == []
+    assert of_shape(NOISE, (2, 50_000)) == of_shape(NOISE, NOISE.shape) != []
