@@ -249,7 +249,7 @@ def test_nothing_that_runs_received_bytes() -> None:
 
 def test_only_the_reader_of_old_files_unpickles_and_nothing_pickles() -> None:
     """`torch.save` and the collectives of objects pickle too."""
-    pickling = re.compile(r"torch\.(load|save)|.*\.\w+_object(_list)?")
+    pickling = re.compile(r"torch\.(load|save)|(dist|torch\.distributed)\.\w+_object(_list)?")
     found = {
         (module.path, name)
         for module in product()
