@@ -219,6 +219,10 @@ def _packet_loss(text: str) -> float:
 )  # fmt: skip
 @click.option("--workers", type=click.IntRange(2), default=4, metavar="N", help="Number of workers.")
 @click.option(
+    "--gpus-per-machine", type=click.IntRange(1), default=1, metavar="N",
+    help="How many of the workers share a machine, and with it one link.",
+)  # fmt: skip
+@click.option(
     "--params", type=_parameter_count, default="25M", metavar="COUNT",
     help="Number of model parameters, such as 125M, 7B or 7e9. A bare number below 1000000 is in millions.",
 )  # fmt: skip
@@ -232,20 +236,23 @@ def _packet_loss(text: str) -> float:
 )  # fmt: skip
 def plan(
     bandwidth: str, latency: float, loss: float, workers: int, params: float, step_time: float, chosen: tuple[str, ...],
-    **rates: str | None,
+    gpus_per_machine: int, **rates: str | None,
 ) -> int:  # fmt: skip
     """Recommend a training method for your network.
 
-    Predicts each method's step time, utilization (the fraction of time spent computing) and traffic per worker.
-    Where the workers' links differ, describe the slowest.
+    Predicts each method's step time, utilization (the fraction of time spent computing) and traffic per machine.
+    Where the machines' links differ, describe the slowest.
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
 
+    if workers % gpus_per_machine or workers == gpus_per_machine:
+        text = f"{gpus_per_machine}, allowed: a number that divides the {workers} --workers among two or more machines"
+        raise click.BadParameter(text, param_hint="--gpus-per-machine")
     both = parse_bandwidth(bandwidth)
     given = {name: parse_bandwidth(text, f"--{name}") for name, text in rates.items() if text is not None}
     upload, download = given.get("upload", both), given.get("download", both)
-    job = planning.Job(workers, params, step_time, upload, latency / 1000, loss, download)
+    job = planning.Job(workers, params, step_time, upload, latency / 1000, loss, download, gpus_per_machine)
     codecs = {text: planning.measure_codec(text, workers) for text in chosen}
     planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     return 0

@@ -3,7 +3,8 @@
 A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window limits its connections. TCP's slow start
 and retransmissions add to that, and `computing` seconds to encode and decode. Gradients that are sent during the
 backward pass overlap with it, which hides up to two thirds of a step. With local steps nothing overlaps, but there is
-only one round in `every` steps. Bytes are those of the busiest link, in one direction.
+only one round in `every` steps. Bytes are those of the busiest link, in one direction. The workers of a machine
+share its link. Our methods sum among them first, which is taken to cost no time.
 `scripts/bench/plan.py` and `wan.py` compare the predictions with real runs.
 """
 
@@ -52,8 +53,8 @@ class Job:
     """What is to be trained, and over which links.
 
     elements: parameters of the model, float32. step: seconds that one training step computes. bandwidth: bytes per
-    second that each worker can upload, and also download unless `download` is given. latency: seconds there and back.
-    loss: the probability that a packet is lost.
+    second that each machine can upload, and also download unless `download` is given. latency: seconds there and back.
+    loss: the probability that a packet is lost. per_machine: how many of the workers share a machine.
     """
 
     workers: int
@@ -63,6 +64,16 @@ class Job:
     latency: float
     loss: float = 0.0
     download: float | None = None
+    per_machine: int = 1
+
+    @property
+    def machines(self) -> int:
+        return self.workers // self.per_machine
+
+    def ring(self, size: float) -> tuple[float, float]:
+        """Bytes on a link, and trips, of a ring all-reduce. It goes twice around all workers, machine by machine."""
+        laps = 2 * (self.workers - 1) / self.workers
+        return laps * size, laps * self.machines
 
     @property
     def rate(self) -> float:
@@ -144,7 +155,7 @@ class Way:
         return job.step + max(round_seconds - hidden, 0.0)
 
     def bytes_per_day(self, job: Job) -> float:
-        """Predict what a worker's link carries in one direction while the job runs."""
+        """Predict what a machine's link carries in one direction while the job runs."""
         return HEADERS * self.bytes / self.every * DAY / self.seconds(job)
 
 
@@ -154,9 +165,9 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
     `codecs` has the codings of pushes and of pulls, by texts such as 'qsgd,bits=8'. `powersgd` is the result of
     `measure_powersgd`.
     """
-    n, size = job.workers, 4 * job.elements
+    n, size = job.machines, 4 * job.elements
     others = (n - 1) / n  # the share of the servers that are on other hosts
-    ring = 2 * (n - 1)  # trips of gloo's ring all-reduce, which goes around all workers twice
+    ring_bytes, ring_trips = job.ring(size)
     bucket = BUCKET / max(size, BUCKET)
     far = job.latency >= FAR  # then our methods have a stream of many connections to every other host
     ours = partial(Way, connections=(n - 1) * (MAX_CONNECTIONS if far else 1))
@@ -166,6 +177,7 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
         # A server holds 1/n of the model. It decodes n pushes of that, and encodes one pull for all. With an outer
         # optimizer it also decodes that pull, to keep the workers' copy.
         worker, server = push.encode + pull.decode, push.decode + (pull.encode + outer * pull.decode) / n
+        worker /= 1 if outer else job.per_machine  # with gradients, each worker encodes and decodes only its share
         return others * size * (push.share + pull.share), 2.0, HANDLING * size * (worker + server)
 
     def all_reduce(push: Coding) -> tuple[float, float, float]:
@@ -173,14 +185,14 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
 
         Over streams it sends all buckets without waiting, and needs as many trips as the servers.
         """
-        encode, decode = HANDLING * size * push.encode, HANDLING * size * push.decode
+        encode, decode = (HANDLING * size * seconds / job.per_machine for seconds in (push.encode, push.decode))
         if n > 2 and push.two_stages:
             return 2 * others * size * push.share, 2 if far else 4 / bucket, encode * (1 + 1 / n) + 2 * decode
         return (n - 1) * size * push.share, 2 if far else 2 / bucket, encode + n * decode
 
     wrapped = "DistributedOptimizer(optimizer, model.named_parameters()"
     found = [
-        Way("DistributedDataParallel", "no code change", 2 * others * size, ring / bucket, gathered=bucket),
+        Way("DistributedDataParallel", "no code change", ring_bytes, ring_trips / bucket, gathered=bucket),
         _powersgd(job, powersgd),
         ours("servers, raw", f"{wrapped})", *servers(Coding(), Coding())),
     ]
@@ -202,9 +214,9 @@ def _powersgd(job: Job, seconds_per_byte: float) -> Way:
 
     A layer of a transformer has 12 width² parameters, and 16 width rows and columns. The width is an estimate.
     """
-    n, size, width = job.workers, 4 * job.elements, 2 * job.elements ** (1 / 3)
-    sent = 2 * (n - 1) / n * size * min(POWERSGD_RANK * 16 / (12 * width), 1.0)
-    trips, computing = 3 * 2 * (n - 1), HANDLING * size * seconds_per_byte
+    size, width = 4 * job.elements, 2 * job.elements ** (1 / 3)
+    sent, ring_trips = job.ring(size * min(POWERSGD_RANK * 16 / (12 * width), 1.0))
+    trips, computing = 3 * ring_trips, HANDLING * size * seconds_per_byte
     return Way(f"PowerSGD hook, rank {POWERSGD_RANK}", "", sent, trips, computing, gathered=1.0, for_comparison=True)
 
 
@@ -296,8 +308,9 @@ def _link(job: Job) -> str:
 def print_plan(job: Job, found: Sequence[Way]) -> None:
     """Print what was assumed, a row for each way, and the code that switches the recommended one on."""
     count = f"{job.elements / 1e9:g} billion" if job.elements >= 1e9 else f"{job.elements / 1e6:g} million"
+    machines = f" on {job.machines} machines" if job.per_machine > 1 else ""
     console().print(
-        f"{job.workers} workers, links of {_link(job)}, "
+        f"{job.workers} workers{machines}, links of {_link(job)}, "
         f"{count} parameters, {job.step:g} s per step. See --help to change these. "
         "Methods with servers assume one on each worker's machine, as under torchrun and Slurm."
     )

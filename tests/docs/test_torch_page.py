@@ -10,7 +10,7 @@ import pytest
 from tests.docs.markdown import python_blocks
 from tests.scripts.test_examples import ROOT, run_program
 
-PAGES = ("how_to/torch", "how_to/local_steps", "how_to/fsdp2", "begin/start", "how_to/sparse")
+PAGES = ("how_to/torch", "how_to/ddp_hook", "how_to/local_steps", "how_to/fsdp2", "begin/start", "how_to/sparse")
 TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
 PROGRAMS = [block for block in python_blocks(TEXT) if "import torch" in block]
 

@@ -71,7 +71,7 @@ def main():
             f"a push of {4 * ELEMENTS} bytes with {setting['type']}: {counts.operations.total()} operations, "
             f"{counts.bytes_to_host} bytes to the host in {len(counts.to_host)} copies"
         )
-        assert len(counts.to_host) == (2 if setting["type"] == "auto" else 1)
+        assert len(counts.to_host) == 1
         assert counts.bytes_to_host < 4 * ELEMENTS / 14
         assert not counts.operations["_local_scalar_dense"]
         assert torch.equal(sums, run("cpu", setting)[0])

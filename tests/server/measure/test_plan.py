@@ -83,6 +83,16 @@ def test_across_an_ocean_only_many_connections_fill_the_link() -> None:
     assert "latency and packet loss would limit" in verdict(ways(job, AUTO), job)
 
 
+def test_the_workers_of_a_machine_share_one_link_and_cross_it_once() -> None:
+    single, shared = replace(SLOW, workers=2), replace(SLOW, workers=8, per_machine=4)
+    one, four = ({way.name: way.bytes for way in ways(job, AUTO)} for job in (single, shared))
+    assert four.pop("DistributedDataParallel") == 1.75 * one.pop("DistributedDataParallel")
+    assert four.pop("PowerSGD hook, rank 4") == pytest.approx(1.75 * one.pop("PowerSGD hook, rank 4"))
+    assert four == one
+    output = CliRunner().invoke(cli, ["plan", "--workers", "8", "--gpus-per-machine", "4"]).output
+    assert "8 workers on 2 machines" in output
+
+
 def test_the_slower_direction_decides() -> None:
     slower = seconds(replace(SLOW, bandwidth=2.5e6))
     assert seconds(replace(SLOW, download=2.5e6)) == seconds(replace(SLOW, bandwidth=2.5e6, download=1e9)) == slower
@@ -112,6 +122,8 @@ def test_the_command_takes_loss_and_unequal_rates() -> None:
         ("--loss", "some", "a percentage such as 0.1%"),
         ("--upload", "0mbit", "--upload"),
         ("--download", "", "--download"),
+        ("--gpus-per-machine", "3", "divides the 4 --workers"),
+        ("--gpus-per-machine", "4", "two or more machines"),
     ],
 )
 def test_a_wrong_link_is_refused(option: str, text: str, error: str) -> None:
