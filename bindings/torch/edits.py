@@ -7,7 +7,6 @@ that between the tensors. Global hooks take them before and after the step of an
 
 from __future__ import annotations
 
-import gc
 import logging
 import math
 import weakref
@@ -17,6 +16,7 @@ from functools import cache
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.instances import instances_of
 from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -31,7 +31,6 @@ BLOCK = 256
 RECURRING = 20
 """An edit of the whole model that repeats within this many steps is part of the optimizer, as Lookahead's is."""
 
-_EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
 _WATCHING: set[weakref.ref[Edits]] = set()
 _RENORMALIZED: Any = WeakTensorKeyDictionary()
 
@@ -268,7 +267,7 @@ def _renormalized(tensors: Mapping[str, Tensor]) -> list[str]:
     A binding may know only parameters, so their modules are searched among all objects: once for an edited matrix.
     """
     if unknown := [tensor for tensor in tensors.values() if tensor.dim() == 2 and tensor not in _RENORMALIZED]:
-        layers = (thing for thing in gc.get_objects() if issubclass(type(thing), _EMBEDDINGS))
+        layers = instances_of(torch.nn.Embedding) + instances_of(torch.nn.EmbeddingBag)
         weights = {id(getattr(layer, "weight", None)) for layer in layers if getattr(layer, "max_norm", None)}
         _RENORMALIZED.update((tensor, id(tensor) in weights) for tensor in unknown)
     return [name for name, tensor in tensors.items() if _RENORMALIZED.get(tensor)]

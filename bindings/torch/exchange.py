@@ -277,6 +277,8 @@ class GradientExchange:
     def await_means(self) -> None:
         """The end of a step's last backward pass."""
         with held(), self._lock:
+            if self._awaited or self._unsent():  # an earlier pass has queued this, and then failed
+                return
             if self._timing.sync_when is not None:
                 self.finish()
             elif not self._wait():  # errors are left to `step`, where programs catch them

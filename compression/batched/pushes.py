@@ -139,11 +139,12 @@ class _EncodedRun:
         """Take the host's copy of `packed`. Return None if the assumption was wrong, and no pushes if not finite."""
         head = 4 * sum(self._lengths)
         numbers = iter(np.split(packed[:head].view(np.float32), np.cumsum(self._lengths)[:-1]))
-        if mistaken := [coder for coder, _ in self._assumptions if not next(numbers)[0]]:
+        mistaken = [coder for coder, _ in self._assumptions if not next(numbers)[0]]
+        peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
+        if mistaken and math.isfinite(peak):
             for coder in mistaken:
                 coder.expects_zero_rows = True
             return None
-        peak, *bounds = (float(number[0]) for number in islice(numbers, self._peaks))
         if not (peak + max(g.encoder.bound for g in self.gradients) <= FLOAT32_MAX and math.isfinite(sum(bounds))):
             return []
 

@@ -21,6 +21,8 @@ ELEMENTS = 160_500
 def gradients(kv, device, round):
     generator = torch.Generator().manual_seed(10 * round + kv.rank)
     found = [torch.randn(shape[::-1], generator=generator).t() for shape in SHAPES.values()]  # not contiguous
+    if round == 5:  # against the first assumption of `auto`
+        found[0][::3] = 0
     return [gradient.to(device if kv.rank else "cpu") for gradient in found]
 
 

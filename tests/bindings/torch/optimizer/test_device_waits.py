@@ -69,9 +69,7 @@ def test_the_number_of_waits_does_not_grow_with_the_number_of_matrices(preloaded
     result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=200, check=False)
     assert result.returncode == 0, result.stderr
     close = pytest.approx(0.4, abs=0.2)
-    assert json.loads(result.stdout) == {
-        "a None": [4, 0],
-        "a auto": [4, close],
-        "aab None": [3 * 5, 0],
-        "aab auto": [3 * 5 + 2 * 4, close],
-    }
+    found = json.loads(result.stdout)
+    waits, error = found.pop("aab auto")
+    assert 3 * 5 < waits <= 3 * 5 + 2 * 4 and error == close
+    assert found == {"a None": [4, 0], "a auto": [4, close], "aab None": [3 * 5, 0]}

@@ -136,11 +136,15 @@ def test_an_overflow_and_a_step_that_one_rank_gives_up_are_skipped_by_all(make_j
         optimizer = DistributedOptimizer(sgd(net), net, store, scaler=scaler)
         for batch in range(4):
             optimizer.zero_grad()
+            if (batch, store.rank) == (2, 0):
+                with net.table.weight.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+                    loss(net, batch, 0).backward()
+                continue
             scaler.scale(loss(net, batch, store.rank) * (torch.inf if (batch, store.rank) == (1, 1) else 1)).backward()
             if batch != 2:
                 scaler.step(optimizer)
                 scaler.update()
-            elif store.rank:
+            else:
                 with pytest.raises(KVStoreError, match="rank 0 computed gradients, but did not call step"):
                     optimizer.synchronize()
         return net
