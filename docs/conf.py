@@ -34,7 +34,6 @@ nitpick_ignore_regex = [
 
 smartquotes = False  # -- stays what it is
 myst_heading_anchors = 4
-myst_enable_extensions = ["attrs_block", "substitution"]
 default_role = "py:obj"
 add_module_names = False
 autodoc_member_order = "bysource"

@@ -1,15 +1,12 @@
-"""What the site takes from the package: a table of all settings, and docstrings, which here are like Markdown."""
+"""Adapts the package's docstrings, which are like Markdown, for Sphinx."""
 
 from __future__ import annotations
 
 import re
 import sys
-from inspect import cleandoc
 from typing import Any
 
 from sphinx.application import Sphinx
-
-from kvstore.config import ENVIRONMENT, KEYWORDS, Config
 
 CODE = re.compile(r"(?<!`)`([^`]+)`(?!`)(?=(\w?))")
 
@@ -28,21 +25,6 @@ class Anything(type):
 def stand_in(*modules: str) -> None:
     """Let bindings be imported, for their docstrings, without the frameworks, which are large."""
     sys.modules.update((module, Anything(module, (), {})) for module in modules)  # type: ignore[misc]
-
-
-def settings() -> str:
-    """A table of the variables, defaults and meanings of a job's settings, from the docstring of `Config`."""
-    defaults = dict(zip(Config.__struct_fields__, Config.__struct_defaults__, strict=True))
-    text = cleandoc(Config.__doc__ or "").partition("\n\n")[2]
-    documented = {field: keyword for keyword, field in KEYWORDS.items()}
-    rows = ["{.settings}", "| variable | keyword | default | |", "|---|---|---|---|"]
-    for names, meaning in re.findall(r"^(\w+(?:, \w+)*): (.*(?:\n .*)*)", text, re.M):
-        fields = names.split(", ")
-        variables = "<br>".join(f"`{ENVIRONMENT[field]}`" for field in fields)
-        keywords = "<br>".join(f"`{documented.get(field, field)}`" for field in fields)
-        values = "<br>".join("" if defaults[field] in ("", None) else f"`{defaults[field]}`" for field in fields)
-        rows.append(f"| {variables} | {keywords} | {values} | {' '.join(meaning.split())} |")
-    return "\n".join(rows)
 
 
 def as_restructured_text(lines: list[str]) -> list[str]:
@@ -98,5 +80,4 @@ def setup(app: Sphinx) -> dict[str, bool]:
 
     app.connect("autodoc-process-docstring", read, priority=100)  # before napoleon
     app.connect("sphinx-click-process-description", read_help)
-    app.config.myst_substitutions = {"settings": settings()}
     return {"parallel_read_safe": True}

@@ -1,0 +1,23 @@
+"""The tables of docs/reference agree with the package."""
+
+import re
+import tomllib
+from pathlib import Path
+
+from kvstore.config import ENVIRONMENT
+from scripts.tools import settings_table
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_the_table_of_settings_is_current_and_complete():
+    page = settings_table.PAGE.read_text()
+    assert page == settings_table.updated(page), "run python scripts/tools/settings_table.py"
+    assert [variable for variable in ENVIRONMENT.values() if f"`{variable}`" not in page] == []
+
+
+def test_the_declared_minimums_are_the_oldest_tested_versions():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    declared = dict(line.split(">=") for extra in ("torch", "huggingface", "lightning") for line in extras[extra])
+    tested = re.findall(r"^\| (\w+) \| ([\d.]+) \|", (ROOT / "docs/reference/versions.md").read_text(), re.MULTILINE)
+    assert declared == dict(tested)
