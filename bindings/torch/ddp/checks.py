@@ -122,4 +122,5 @@ class SameBatches:
 
 def _near(rows: Tensor, one: int) -> list[int]:
     """Return the numbers of the rows that are the same as this one."""
-    return ((rows - rows[one]).norm(dim=1) <= _TOLERANCE * rows[one].norm()).nonzero().flatten().tolist()
+    near = (rows - rows[one]).norm(dim=1) <= _TOLERANCE * rows[one].norm()
+    return [row for row, found in enumerate(near.tolist()) if found]

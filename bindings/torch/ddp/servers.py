@@ -11,7 +11,7 @@ import torch
 from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns, hook_factory
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
-from kvstore.bindings.torch.store import BindingKeys, Compression, Store, open_store, propagating
+from kvstore.bindings.torch.store import BindingKeys, Compression, Store, check_settings, open_store, propagating
 from kvstore.machines.handle import Handle
 from torch import Tensor, nn
 from torch.futures import Future
@@ -31,7 +31,8 @@ def comm_hook(
         ddp.register_comm_hook(None, comm_hook(kv, {'type': '2bit', 'threshold': 0.1}))
 
     The process group of `ddp` and the store have the same workers; the group sends only buffers and initial weights.
-    One hook per model. Residuals are kept per parameter, so DDP may rebuild its buckets. NaN and infinity reach all
+    Workers of one machine sum their dense gradients first. Every worker calls this function, once for each model.
+    Residuals are kept per parameter, so DDP may rebuild its buckets. NaN and infinity reach all
     ranks, as in plain DDP.
 
     Args:
@@ -43,15 +44,17 @@ def comm_hook(
         ConfigError: an asynchronous store, or a pattern that matches nothing. Else as
             `KVStore.set_gradient_compression`. Later errors are raised by `backward`, as a RuntimeError with the
             store's message.
+        MismatchError: the workers differ in these arguments.
     """
     names = Names(model, exempt)
     if names.exempt and compression_params is None:
         raise refused("compression_params", None, "a codec such as {'type': 'auto'}, since `exempt` is given")
     store = open_store(kvstore, for_sums=True)
-    keys = {True: BindingKeys(store)} if names.exempt else {}  # by whether they are exempt
-    keys[False] = BindingKeys(store, propagating(compression_params))
+    check_settings(store, "comm_hook", compression_params, exempt=sorted(names.exempt))
+    keys = {True: BindingKeys(store, hierarchical=True)} if names.exempt else {}  # by whether they are exempt
+    keys[False] = BindingKeys(store, propagating(compression_params), hierarchical=True)
     in_store: set[str] = set()
-    on_device = _DeviceBuckets()
+    buckets = _Buckets()
 
     def hook(state: Any, bucket: Any) -> Any:
         divisor = 1 if store.average else store.num_workers
@@ -61,9 +64,8 @@ def comm_hook(
             mean = partial(_mean_of_rows, handles[0], buffer, divisor)
         else:
             handles, mean = exchange(bucket), partial(buffer.div_, divisor)
-        if buffer.is_cpu:
-            return _future(handles, mean)
-        return on_device.future(handles, mean, buffer.device, bucket.is_last())
+        keys[False].advance()
+        return buckets.future(handles, mean, buffer.device, bucket.is_last())
 
     def exchange_rows(bucket: Any) -> Handle:
         name, gradient = names.name(*bucket.parameters()), bucket.buffer()
@@ -96,38 +98,26 @@ def _mean_of_rows(handle: Handle, gradient: Tensor, divisor: int) -> Tensor:
     return coalesced(rows.indices, rows.values / divisor, gradient)
 
 
-def _future(handles: list[Handle], mean: Callable[[], Tensor]) -> Any:
-    """Return a future of a bucket's mean. It is chained by `then`, because DDP sees only errors raised there."""
-    ended: Any = Future()
-    first, last = handles[0], handles[-1]  # there are one or two
+class _Buckets:
+    """Completes the futures of buckets at the end of backward, in its thread and on its stream.
 
-    def finish(_: object) -> Tensor:
-        for handle in handles:
-            handle.wait(0)
-        return mean()
-
-    result = ended.then(finish)
-    first.add_done_callback(lambda _: last.add_done_callback(lambda _: ended.set_result(None)))
-    return result
-
-
-class _DeviceBuckets:
-    """Completes the futures of buckets on a device at the end of backward, in its thread and on its stream."""
+    The store's thread must not use a device, and the sums within a machine progress only in a thread that waits.
+    """
 
     def __init__(self) -> None:
         self._pending: deque[tuple[list[Handle], Callable[[], Tensor], Any]] = deque()
 
     def future(self, handles: list[Handle], mean: Callable[[], Tensor], device: torch.device, last: bool) -> Any:
-        """As `_future`. For the `last` bucket of a step, it waits until all futures are complete."""
+        """Return a future of a bucket's mean. For the `last` bucket of a step, wait until all are complete."""
         written: Any = Future(devices=[device] if device.type == "cuda" else None)
-
-        result = written.then(lambda done: done.value())  # raises what `_complete` has set
+        result = written.then(lambda done: done.value())  # DDP sees only errors that are raised in `then`
         for handle in handles:
             handle.claim()
         self._pending.append((handles, mean, written))
-        if last:
+        # Under `join` and in the first step of `static_graph`, DDP waits at once, and may call no bucket the last.
+        if last or torch._C._current_autograd_node() is None:
             self._complete()
-        elif torch._C._current_graph_task_id() != -1:  # under `ddp.join()`, hooks are called outside backward too
+        else:
             # With `skip_all_reduce_unused_params` the last bucket may never come. This runs before DDP's own callback.
             torch.autograd.Variable._execution_engine.queue_callback(self._complete)
         return result

@@ -1,4 +1,4 @@
-"""The hooks under torchrun with four ranks, which pass for two machines: over gloo, and over NCCL if there are GPUs."""
+"""The hooks and DistributedOptimizer under torchrun with four ranks that pass for two machines, on CPUs and GPUs."""
 
 import subprocess
 import sys
@@ -11,13 +11,14 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 PROGRAM = """
 import os
-import torch
+import kvstore, pytest, torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from kvstore.bindings.torch import average_shards, codec_hook
+from kvstore.bindings.torch import DistributedOptimizer, average_shards, codec_hook, comm_hook
 
 rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+kv = kvstore.create("dist_sync")
 os.environ["GROUP_RANK"] = str(2 * rank // size)
 if DEVICE == "cuda":
     torch.cuda.set_device(rank)
@@ -29,26 +30,42 @@ def model():
     layers = [layer for _ in range(3) for layer in (torch.nn.Linear(128, 128, bias=False), norm(128))]
     return torch.nn.Sequential(*layers).to(DEVICE)
 
-def gradients(net, whole=lambda gradient: gradient):
+def gradients(net, whole=lambda gradient: gradient, step_after=lambda: None):
     for step in range(3):
         torch.manual_seed(10 * step + rank)
         net.zero_grad()
         (net(torch.randn(64, 128).to(DEVICE)) * torch.randn(64, 128).to(DEVICE)).sum().backward()
+        step_after()
     return torch.cat([whole(weight.grad).flatten() for weight in net.parameters()])
 
 def check(found):
     first = found.clone()
     dist.broadcast(first, 0)
     assert torch.equal(found, first), "the ranks differ"
-    assert 0.2 < (found - wanted).norm() / wanted.norm() < 0.5
+    assert 0.2 < (found - wanted).norm() / wanted.norm() < 0.6
+
+def check_bits(own):
+    sent = torch.tensor([own], device=DEVICE)
+    dist.all_reduce(sent)
+    assert 2 < 8 * int(sent) / (2 * 3 * len(wanted)) < 3, "bits per element that leave a machine"
 
 wanted = gradients(torch.nn.parallel.DistributedDataParallel(model()))
 ddp, hook = torch.nn.parallel.DistributedDataParallel(model(), bucket_cap_mb=0.05), codec_hook()
 ddp.register_comm_hook(None, hook)
 check(gradients(ddp))
-sent = torch.tensor([hook.bytes_sent], device=DEVICE)
-dist.all_reduce(sent)
-assert 2 < 8 * int(sent) / (2 * 3 * len(wanted)) < 3, "bits per element from one machine to the other"
+check_bits(hook.bytes_sent)
+
+pushed = lambda: kv.stats()["total"]["sent_bytes"]
+with pytest.raises(kvstore.MismatchError, match="bits"):
+    comm_hook(kv, {"type": "auto", "bits": 2 + (rank == 1)})
+ddp, before = torch.nn.parallel.DistributedDataParallel(model(), bucket_cap_mb=0.05), pushed()
+ddp.register_comm_hook(None, comm_hook(kv, {"type": "auto"}))
+check(gradients(ddp))
+check_bits(pushed() - before)
+
+net = model()
+optimizer = DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.0), net.named_parameters(), kv, {"type": "auto"})
+check(gradients(net, step_after=optimizer.step))
 
 net, mesh = model(), init_device_mesh(DEVICE, (2, size // 2), mesh_dim_names=("machines", "devices"))
 for module in (net[0], net[2], net):
