@@ -12,4 +12,5 @@ def instances_of(kind: type) -> list[Any]:
     `gc.get_objects` would also return a tuple that another thread is still building, and so crash that thread.
     """
     own = [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
-    return own + [found for subclass in type.__subclasses__(kind) for found in instances_of(subclass)]
+    subclasses: list[type] = type.__subclasses__(kind)
+    return own + [found for subclass in subclasses for found in instances_of(subclass)]

@@ -44,13 +44,19 @@ class Module:
         compression_params: Compression | None = None,
         optimizer: Optimizer = torch.optim.SGD,
         optimizer_params: Mapping[str, Any] | None = None,
+        *,
+        hierarchical: bool = True,
+        detect_edits: bool = True,
     ) -> None:
         """Arguments and errors are as in `Trainer`. `loss` must return the mean over the samples of a batch."""
         if not isinstance(net, nn.Module) or not callable(loss):
             raise refused("net, loss", f"{type(net).__name__}, {type(loss).__name__}", "a torch.nn.Module, a function")
         self.net = net
         self.loss = loss
-        self.trainer = Trainer(net, optimizer, optimizer_params, kvstore, compression_params)
+        self.trainer = Trainer(
+            net, optimizer, optimizer_params, kvstore, compression_params, hierarchical=hierarchical,
+            detect_edits=detect_edits,
+        )  # fmt: skip
         self._epochs = 0
 
     @property

@@ -28,9 +28,8 @@ def all_reduce(
     targets = {**outs, **buffers}
 
     def place(key: Key, total: NDArray) -> Any:
-        if values[key].is_cpu or store._settings.compression is None:
-            return total
-        return copy_to_device(values[key].new_empty(total.shape), torch_tensor(total))
+        like = values[key]
+        return total if like.is_cpu else copy_to_device(like.new_empty(total.shape), torch_tensor(total))
 
     def write() -> None:
         while buffers:

@@ -29,13 +29,13 @@ _ASSUMPTIONS: ContextVar[list[tuple[BalancedCoder, Tensor]] | None] = ContextVar
 
 
 @contextmanager
-def assuming_live_rows() -> Iterator[list[tuple[BalancedCoder, Tensor]]]:
+def assuming_live_rows(enabled: bool = True) -> Iterator[list[tuple[BalancedCoder, Tensor]]]:
     """Let `BalancedCoder` assume that no row is all zeros, which saves it a wait for the device.
 
     The list collects each coder that did, with a tensor of one element. If that is 0, the result is invalid.
     """
     assumptions: list[tuple[BalancedCoder, Tensor]] = []
-    token = _ASSUMPTIONS.set(assumptions)
+    token = _ASSUMPTIONS.set(assumptions if enabled else None)
     try:
         yield assumptions
     finally:

@@ -11,7 +11,6 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from functools import lru_cache
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -122,7 +121,7 @@ class _EncodedRun:
         layout = tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks)
         self._batch, self._contexts = _plan(layout, flat.device), [ctx for _, ctx in chunks]
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
-        with nullcontext([]) if exact else assuming_live_rows() as self._assumptions:
+        with assuming_live_rows(not exact) as self._assumptions:
             data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)
 
         unsent = [None] * len(run) if residual is None else residual.split(sizes)

@@ -140,5 +140,5 @@ def test_models_and_optimizers_do_not_meet(found: Any) -> None:
     assert first["first"] == [-1.0] * 6 + [-0.5] * 6, "rank 1 does not use the last layer: it counts as zero there"
     assert first["second"] == [-10.0] * 12
     assert first["tied"] == pytest.approx([-100.0] * 4, rel=1e-5)
-    assert len(first["pushes"]) == 4 + 4 + 3
+    assert len([key for key in first["pushes"] if "flags" not in key]) == 4 + 4 + 3
     assert set(first["pushes"].values()) == {1}

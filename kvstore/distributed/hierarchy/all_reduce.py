@@ -228,7 +228,8 @@ class Hierarchy:
             passed_on.set()
             self._peers.notify()
 
-        pushed = {key: MachineSum(place(key, total), len(self._peers.ranks)) for key, total in totals.items()}
+        encodes, workers = self._store._settings.compression is not None, len(self._peers.ranks)
+        pushed = {key: MachineSum(place(key, total) if encodes else total, workers) for key, total in totals.items()}
         start(pushed, [*totals.values()]).add_done_callback(pass_on)
         del pushed
         while not passed_on.is_set():

@@ -267,3 +267,35 @@ def test_identical_workers_of_one_machine_are_warned_of(on_machines, caplog, ide
 
     on_machines("aab", train)
     assert caplog.text.count("ranks [0, 1] computed identical gradients") == identical
+
+
+def on_two_machines_until_rank_1_is_killed():
+    import os
+    import signal
+
+    import torch
+
+    from kvstore.bindings.torch import DistributedOptimizer
+
+    os.environ["GROUP_RANK"] = str(RANK // 2)  # noqa: F821
+    weights = torch.nn.ParameterList(torch.zeros(1 << 20) for _ in range(2))  # more than a socket's buffers hold
+    optimizer = DistributedOptimizer(torch.optim.SGD(weights, 1.0), weights)
+    store = optimizer.kvstore
+    for step in range(3):
+        if step == 2:
+            found = [weight.unique().item() for weight in weights], store.stats()["keys"]["1"]["sent_bytes"]
+            store.barrier()
+            if store.rank == 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+        optimizer.zero_grad()
+        sum(weight.sum() * store.rank for weight in weights).backward()
+        try:
+            optimizer.step()
+        except kvstore.PeerLostError as error:  # noqa: F821
+            return *found, error.rank
+    return None
+
+
+def test_real_processes_find_their_machines_and_name_a_killed_worker(run_job, preloaded):
+    job = run_job(on_two_machines_until_rank_1_is_killed, 3, 1, python=preloaded)
+    assert [job.results[0], job.results[2]] == [[[-2, -2], sent, 1] for sent in (0, 2 * (4 << 20))], job.output
