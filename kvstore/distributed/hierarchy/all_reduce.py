@@ -309,7 +309,10 @@ class Reduction(Handle):
         if self.parts and (count_wait := self.parts[-1].on_waited) is not None:
             count_wait(time.perf_counter() - started)
         if not self.done():
-            raise OperationTimeoutError(f"{self.what} did not complete within {seconds} s; you can wait again")
+            raise OperationTimeoutError(
+                f"{self.what} did not complete within {seconds} s; it is still running, and you can wait again "
+                "(the argument `timeout` of wait sets the limit)"
+            )
         return self._outcome()
 
     def claim(self) -> None:
