@@ -61,6 +61,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     num_workers, num_servers: the number of workers and of servers in the job.
     min_workers: training continues without failed workers while at least this many remain, and replacements may
         join. 0: a failed worker ends the job. Only the scheduler's setting matters.
+    max_workers: for `gradkv launch`: workers may join and leave the running job, up to this many at a time. Its
+        processes get this number as `num_workers`. 0: the job is not elastic.
+    initial_workers: how many workers an elastic job starts with; `gradkv launch` sets it from -n.
     interface, node_host: the network interface, or the address, at which other processes reach this one.
     bind_host, port: the address that a server listens on, and its port or port range, such as 9100-9110.
     gateway_port: the port or port range at which a server, or a rank's DDP hook, accepts parallel connections from
@@ -113,6 +116,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     num_workers: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
     num_servers: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
     min_workers: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+    max_workers: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
+    initial_workers: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
     interface: str = ""
     node_host: str = ""
     bind_host: str = ""
@@ -308,6 +313,8 @@ def _check(config: Config, gossip: bool) -> None:
             raise refused(name, f"0 to {limit - 1}, since the job has {limit}")
     if config.min_workers > max(config.num_workers, 1):
         raise refused("min_workers", f"0 to {config.num_workers}, the number of workers")
+    if config.root_uri and config.max_workers and (config.max_workers != config.num_workers or not config.min_workers):
+        raise refused("max_workers", "0 in this job: only `gradkv launch --max-workers` starts an elastic one")
     if config.secret and len(config.secret) < SHORTEST_SECRET:
         raise refused("secret", f"at least {SHORTEST_SECRET} characters; generate one with: openssl rand -hex 32")
     if config.staleness == 0 and config.on_stale is OnStale.SCALE:

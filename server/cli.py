@@ -224,7 +224,12 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option(
     "--min-workers", metavar="N",
     help="Continue without failed workers while at least N are left [KVSTORE_MIN_WORKERS].  "
-    "[default: a failure ends the job; 1 with --max-restarts]",
+    "[default: a failure ends the job; 1 with --max-restarts or --max-workers]",
+)  # fmt: skip
+@click.option(
+    "--max-workers", metavar="N",
+    help="Make the job elastic: it starts with -n workers, and others may join and leave with the printed command, up "
+    "to N at a time. For scripts that use LocalSteps [KVSTORE_MAX_WORKERS].",
 )  # fmt: skip
 @_renamed(
     "--max-restarts", "--restarts", metavar="N",
@@ -261,7 +266,8 @@ def launch(**options: Any) -> int:
 
     Exits with the code of the first process that failed, and leaves nothing running. With --min-workers or
     --max-restarts, and in a gossip job, training continues without failed workers. The failure of a worker from
-    `gradkv join` counts only if it makes a local process fail, or if no worker succeeds.
+    `gradkv join` counts only if it makes a local process fail, or if no worker succeeds. With --max-workers, the exit
+    code is 0 if the training finished.
     """
     from kvstore.server.launch.launch import launch as run
 
@@ -280,8 +286,8 @@ def launch(**options: Any) -> int:
 def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: str | None, proxy: str | None) -> int:
     """Run COMMAND as a remote worker of a job.
 
-    `gradkv launch --remote-workers N` prints the TOKEN. If the job has --max-restarts, COMMAND is restarted when
-    it fails, and when the whole job restarts.
+    `gradkv launch` prints the TOKEN if it has --remote-workers or --max-workers. If the job has --max-restarts, COMMAND
+    is restarted when it fails, and when the whole job restarts. Ctrl-C leaves a job with --max-workers at once.
 
     \b
     gradkv join TOKEN -- python train.py

@@ -19,10 +19,15 @@ class Checkpoints:
         user_state: `KVStore.user_state` together with the library's own entries, which that property hides.
         periodic: whether the job has a directory for periodic checkpoints.
         resuming: whether this worker started from a checkpoint with `--resume`. False on a replacement worker.
+        elastic: whether workers may join and leave the job (`--max-workers`).
+        is_newcomer: whether this worker enters the training midway without a checkpoint of its own: a replacement, or
+            one that had no file in the checkpoint from which an elastic job resumed.
     """
 
     periodic = False
     resuming = False
+    elastic = False
+    is_newcomer = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
         """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
@@ -66,5 +71,8 @@ class Checkpoints:
         return Checkpoint()
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        """Return the description and content of the latest periodic file of one of these workers in this job."""
+        """Return the description and content of the latest periodic file of one of these workers in this job.
+
+        An elastic job falls back on the checkpoint that it resumed from.
+        """
         return None

@@ -129,8 +129,8 @@ class DistStore(KVStore):
 
     @property
     def workers(self) -> tuple[int, ...]:
-        gone = self._member.gone
-        return tuple(rank for rank in range(self.num_workers) if (Role.WORKER, rank) not in gone)
+        gone, entering = self._member.gone, self._member.entering - {self.rank}
+        return tuple(r for r in range(self.num_workers) if (Role.WORKER, r) not in gone and r not in entering)
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         self._check_open()

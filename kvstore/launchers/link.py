@@ -37,6 +37,7 @@ class SchedulerLink:
 
     def ask(self, seconds: float) -> Status | None:
         """Return what the scheduler knows of the job; None if it does not answer within so many seconds."""
+        self._receive(0.0)  # as in `tell`
         self._transport.send(SCHEDULER, self._wire.encode(AskStatus(sequence=0)))
         return self.last_status or self._receive(seconds)
 

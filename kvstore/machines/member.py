@@ -102,6 +102,7 @@ class Member:
     servers: endpoints of the servers, by rank.
     gone: who is out, by (role, rank); the scheduler too, once it is lost.
     ever_lost: ranks of workers that were lost at some time: another process may have their place.
+    entering: ranks of replacement workers that have not pushed yet.
     error: why the state is `failed`.
     waiting_text: what the job waits for, for people.
     round: the last round in which this process took part, which it tells when it returns.
@@ -126,6 +127,7 @@ class Member:
     servers: list[str] = field(default_factory=list)
     gone: dict[tuple[Role, int], Gone] = field(default_factory=dict)
     ever_lost: set[int] = field(default_factory=set)
+    entering: frozenset[int] = frozenset()
     error: KVStoreError | None = None
     waiting_text: str = ""
     round: int = 0
@@ -162,6 +164,11 @@ class Member:
         return self.rank is not None
 
     @property
+    def leads(self) -> bool:
+        """Whether this worker has the lowest rank of those that take part in rounds."""
+        return all((Role.WORKER, rank) in self.gone or rank in self.entering for rank in range(self.rank or 0))
+
+    @property
     def silence_text(self) -> str:
         """For how long the scheduler has been silent, for people; '' if it is not."""
         if self._silence <= 2 * self.config.heartbeat:
@@ -170,7 +177,7 @@ class Member:
 
     def num_dead(self, role: Role | None = None) -> int:
         """How many processes (of a role) were lost; those that left in good order do not count."""
-        return sum(gone.lost and role in (None, gone.role) for gone in self.gone.copy().values())
+        return sum(gone.lost and not gone.vacant and role in (None, gone.role) for gone in self.gone.copy().values())
 
     def take_events(self) -> list[Event]:
         events, self._events = self._events, []
@@ -269,9 +276,9 @@ class Member:
         key = (gone.role, gone.rank)
         if key != (self.role, self.rank) and (key not in self.gone or self.gone[key].life < gone.life):
             self.gone[key] = gone
-            if gone.lost and gone.role is Role.WORKER:
-                self.ever_lost.add(gone.rank)
             self._events.append(gone)
+        if self.gone.get(key) == gone and gone.lost and gone.role is Role.WORKER:
+            self.ever_lost.add(gone.rank)
 
     def leave(self, now: float) -> list[Action]:
         """Leave in good order; done when `state` is left."""
@@ -294,6 +301,7 @@ class Member:
             num_workers=self.config.num_workers, num_servers=self.config.num_servers,
             chunk_elements=self.config.chunk_elements, pid=self.pid, host=self.host, settings=self.settings,
             job=self.job, round=self.round, life=self.life, trains=self.trains,
+            vacant=[gone for gone in self.gone.values() if gone.vacant],
         )  # fmt: skip
 
     def _begin(self, message: Start) -> list[Action]:
@@ -303,12 +311,18 @@ class Member:
         self.min_workers, self.life = message.min_workers, message.life
         if first or self.returns:
             self._events.append(message)
+        for gone in message.gone:
+            self.learn_of(gone)
         return [Adopt(message.job)]
 
     def _read_roster(self, roster: Roster) -> None:
+        self.entering = frozenset(roster.entering)
         if self.returns or self.min_workers:  # a process that the roster lacks now has returned, or was replaced
             told = {(gone.role, gone.rank): gone for gone in roster.gone}
-            self.gone = {key: told[key] for key in self.gone if key in told}
+            # The loss of a successor is news, even if no roster in between showed that it had come.
+            self.gone = {
+                key: told[key] if told[key].life == old.life else old for key, old in self.gone.items() if key in told
+            }
         for gone in roster.gone:
             if (gone.role, gone.rank) != (self.role, self.rank):
                 self.learn_of(gone)

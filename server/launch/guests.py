@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -25,6 +25,7 @@ from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.server.launch.plan import Plan
 from kvstore.server.observe.web import LOOPBACK
+from kvstore.server.scheduler.process import State
 
 LAUNCHER_ROUTE = "launcher"  # the reception's name at the gateway
 FAREWELL = 1.0  # seconds that guests get to confirm that the job is over, when the launcher is in a hurry
@@ -32,6 +33,8 @@ SILENT = 5.0  # seconds without a message after which users are told of an outag
 LONGEST_LOOK = 1.0  # seconds after which the launcher turns to its own processes, however many messages come
 LONGEST_FRAME = 1024  # bytes. Guests say little, and what comes between two looks waits in memory
 NO_PLACE = "the job has all its workers; waiting to replace one that fails or sends no heartbeat for {:g} s"
+NO_SLOT = "the job has its maximum of {} workers; waiting as a spare until one leaves or is lost"
+TOO_LATE = "the training has finished without this worker"
 
 
 def round_trip_text(seconds: float) -> str:
@@ -66,6 +69,7 @@ class Guests:
         self.interrupted: set[int] = set()
         """The ranks whose guests were stopped by a signal, and have not been replaced."""
         self._news: list[str] = []
+        self._departed: list[int] = []
         self._machine = machine
         self.by_node: dict[str, Guest] = {}
         self._dead_after = dead_after
@@ -88,12 +92,40 @@ class Guests:
         news, self._news = self._news, []
         return news
 
+    def take_departed(self) -> list[int]:
+        """Return the ranks of an elastic job that guests have given up, and whose workers may still run."""
+        departed, self._departed = self._departed, []
+        return departed
+
+    @property
+    def present(self) -> list[Guest]:
+        """The guests that have a rank and have not been given up."""
+        return [g for g in self.by_node.values() if g.rank is not None and g.silence <= self._dead_after]
+
     def open(self, plan: Plan) -> None:
-        """A job starts, perhaps again. Guests keep their ranks."""
-        self._plan, self._closed = plan, set()
+        """A job starts, perhaps again. Guests keep their ranks, except those of the launcher's own workers."""
+        self._plan, self._closed = plan, set(range(plan.workers - plan.elsewhere))
         for guest in self.by_node.values():
-            if guest.rank is not None:
+            if guest.rank in self._closed:
+                guest.rank = None
+            elif guest.rank is not None:
                 self.start(guest)
+
+    def follow_slots(self, states: Mapping[int, str], local: Collection[int]) -> None:
+        """Act on the `State` of an elastic job's slots. `local`: the ranks of the launcher's workers that run."""
+        self._closed -= {rank for rank, state in states.items() if state in (State.VACANT, State.LOST)} - set(local)
+        present = sorted(self.present, key=lambda guest: guest.rank or 0)
+        if self._plan and states.get(0) == State.JOINING and 0 not in self._closed and present and present[0].rank:
+            self._unplace(0)
+            self._departed += [0, present[-1].rank or 0]
+            present[-1].rank = 0
+            self.start(present[-1], "the job cannot start without a worker 0, so this machine takes that rank")
+
+    def turn_away(self, states: Mapping[int, str]) -> None:
+        """An elastic job has finished: end the workers that were still starting, and send the spares home."""
+        for guest in self.by_node.values():
+            if guest.orders.code is None and (guest.rank is None or states.get(guest.rank) != State.LEFT):
+                guest.rank, guest.orders = None, Orders(code=0, text=TOO_LATE)
 
     def start(self, guest: Guest, text: str = "") -> None:
         """Let a guest start its worker."""
@@ -132,12 +164,16 @@ class Guests:
         if guest.silence > SILENT and guest.rank is not None:
             self._news.append(f"{guest} is back after {guest.silence:.0f} s")
         guest.silence = 0.0
-        if message.interrupted and guest.rank is not None and guest.rank not in self.interrupted:
+        if message.interrupted and guest.rank is not None and self._plan and self._plan.is_elastic:
+            self._news.append(f"{guest} has left")
+            self._departed.append(guest.rank)
+            guest.rank, guest.orders = None, Orders(code=0)
+        elif message.interrupted and guest.rank is not None and guest.rank not in self.interrupted:
             self.interrupted.add(guest.rank)
             self._news.append(f"{guest} is being stopped by Ctrl-C or a signal on its machine")
         if message.leaves:
             del self.by_node[node]
-        elif guest.rank is None and guest.orders.code is None and self._plan is not None:
+        elif guest.rank is None and guest.orders.code is None and self._plan is not None and not message.interrupted:
             self._place(guest, self._plan, message)
             if guest.rank is not None:
                 self._news.append(f"{guest} has joined; {round_trip_text(message.round_trip)}")
@@ -157,19 +193,30 @@ class Guests:
     def _place(self, guest: Guest, plan: Plan, asked: Attend) -> None:
         """Give a guest a free rank, or else that of a silent one. A gossip job takes any number of workers."""
         holders = {other.rank: other for other in self.by_node.values()}
-        ranks = range(plan.workers - plan.elsewhere, plan.workers + plan.gossip * len(self.by_node))
+        first = 0 if plan.is_elastic else plan.workers - plan.elsewhere
+        ranks = range(first, plan.workers + plan.gossip * len(self.by_node))
         ranks = ranks if asked.rank is None else range(asked.rank, min(asked.rank + 1, plan.workers))
         free = [rank for rank in ranks if rank not in holders and (plan.gossip or rank not in self._closed)]
         free = free or [rank for rank in ranks if rank in holders and holders[rank].silence > self._dead_after]
-        guest.orders = Orders(text=NO_PLACE.format(self._dead_after))
+        guest.orders = self._spare_orders
         if free:
-            if silent := holders.get(free[0]):
-                silent.rank, silent.orders = None, guest.orders
+            self._unplace(free[0])
             taken = [g.local_rank for g in self.by_node.values() if g.rank is not None and g.machine == guest.machine]
             taken += range(plan.workers - plan.elsewhere) if guest.machine == self._machine else []
             guest.rank = free[0]
             guest.local_rank = free_local_rank(taken) if asked.local_rank is None else asked.local_rank
             self.start(guest)
+
+    def _unplace(self, rank: int) -> None:
+        for guest in self.by_node.values():
+            if guest.rank == rank:
+                guest.rank, guest.orders = None, self._spare_orders
+
+    @property
+    def _spare_orders(self) -> Orders:
+        if self._plan and self._plan.is_elastic:
+            return Orders(text=NO_SLOT.format(self._plan.workers))
+        return Orders(text=NO_PLACE.format(self._dead_after))
 
 
 class Reception:

@@ -31,6 +31,7 @@ from kvstore.server.tables import remark
 LAUNCHER = "launcher"
 SILENT = 3.0  # seconds without an answer after which users are told why
 UNEXPLAINED = 10.0  # the same, if the link shows no fault
+DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
 FLUSH = 2.0  # seconds for the last message to reach the launcher
 
 
@@ -185,12 +186,23 @@ class _Join:
         """Pass a signal on, and give the worker time to save, until another signal comes."""
         self.interrupted = True
         self._attend()  # before the worker's end makes the launcher look for a cause
+        leaves = bool(self.config.max_workers) and self.orders.code is None and self.orders.rank is not None
+        if leaves:
+            self._await_departure()
         self._signal(number)
         deadline = time.monotonic() + self.config.timeout
         while self._runs and not self.signals and time.monotonic() < deadline:
             time.sleep(TICK)
-        _say(f"stopped by {signal.Signals(number).name}")
+        _say(f"worker {self.orders.rank} has left the job; " * leaves + f"stopped by {signal.Signals(number).name}")
         return STOPPED + number
+
+    def _await_departure(self) -> None:
+        """The job must hear of it first: a script that closes its store on a signal would seem to have finished."""
+        deadline = time.monotonic() + DEPARTURE
+        while time.monotonic() < deadline:
+            answers = [self.wire.decode(frames)[0] for _, frames in self.transport.receive(TICK)]
+            if any(isinstance(answer, Orders) and answer.code is not None for answer in answers):
+                return
 
     def _signal(self, number: int) -> None:
         if self.child is not None and self._runs:
@@ -207,7 +219,7 @@ class _Join:
         _say(
             "starting an additional worker"
             if orders.rank is None
-            else f"starting worker {orders.rank} of {self.config.num_workers}"
+            else f"starting worker {orders.rank} of {'up to ' * bool(self.config.max_workers)}{self.config.num_workers}"
         )
         if self.child is None and (text := self.gpus.remark(orders.local_rank + 1)):
             _say(text)

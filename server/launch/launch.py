@@ -34,7 +34,7 @@ from kvstore.server.tables import remark
 
 _FOR_ALL = ("interface", "insecure", "transport", "timeout", "log")
 _FOR_SUPERVISOR = (
-    *("remote_workers", "min_workers", "max_restarts", "dashboard"),
+    *("remote_workers", "min_workers", "max_workers", "max_restarts", "dashboard"),
     *("checkpoint_dir", "checkpoint_every", "resume"),
 )
 """Options that are settings of `Config`, for all processes and for the supervisor. Each wins over its variable."""
@@ -55,13 +55,18 @@ def launch(options: Mapping[str, Any]) -> int:
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
     dropped = set(SET_BY_LAUNCHER)
     if ENVIRONMENT["job"] not in os.environ:
-        dropped.remove(ENVIRONMENT["min_workers"])
+        dropped -= {ENVIRONMENT["min_workers"], ENVIRONMENT["max_workers"]}
     elif ENVIRONMENT["remote_workers"] not in env:  # inherited values belong to a job around this one
         dropped.add(ENVIRONMENT["remote_workers"])
     environment = {name: value for name, value in {**os.environ, **env}.items() if name not in dropped}
     settings = {name: options[name] for name in _FOR_SUPERVISOR} | {"imports": ",".join(options["imports"]) or None}
     config = read_config(environment, (), **settings, num_workers=min(max(options["workers"], 1), 4096))
     set_up_log(config)
+    workers, initial = options["workers"], 0
+    if config.max_workers:
+        _check_elastic_options(options, config, over_ssh=bool(placement))
+        workers, initial = config.max_workers, workers
+        config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
     remote = config.remote_workers
     if remote and not (config.secret or config.insecure):
@@ -71,9 +76,9 @@ def launch(options: Mapping[str, Any]) -> int:
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
     where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
     plan = plan_of(
-        config, env, command=options["command"], workers=options["workers"], gossip=options["gossip"], elsewhere=remote,
+        config, env, command=options["command"], workers=workers, gossip=options["gossip"], elsewhere=remote,
         servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],
-        **where,
+        initial=initial, **where,
         worker_env=variables(options["worker_env"], os.environ),
         server_env=variables(options["server_env"], os.environ), prefixed=not options["no_prefix"],
     )  # fmt: skip
@@ -132,6 +137,20 @@ def _short_timeout(config: Config) -> str:
         f"calls time out after {config.timeout:g} s, so the job may not survive an outage of KVSTORE_DEAD_AFTER "
         f"({config.dead_after:g} s): raise --timeout"
     )
+
+
+def _check_elastic_options(options: Mapping[str, Any], config: Config, over_ssh: bool) -> None:
+    initial, most, remote = options["workers"], config.max_workers, config.remote_workers
+    for is_wrong, text in (
+        (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
+        (over_ssh, "cannot be combined with --hosts or --hostfile: run `gradkv join` on those machines instead"),
+        (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
+        (most < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
+        (remote > initial, f"does not lift the limit of --remote-workers {remote}, which is -n {initial}"),
+        (most == initial - remote, f"leaves no slot for a joiner, since all -n {initial} workers run on this machine"),
+    ):
+        if is_wrong:
+            raise ConfigError(f"--max-workers {most} {text}")
 
 
 def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> None:

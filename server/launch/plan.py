@@ -28,8 +28,9 @@ START = 30.0
 JOIN_TIMEOUT = "900"
 """Seconds in which people start the workers elsewhere, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway")
+_OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
-SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_PROCESS)))
+SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_ELASTIC_JOB, *_OF_PROCESS)))
 """Variables that the launcher sets itself."""
 _REACHING_OUT = tuple(ENVIRONMENT[name] for name in ("node_host", "interface", "bind_host", "gateway_port"))
 """Variables with which a process would listen beyond loopback."""
@@ -49,6 +50,7 @@ class Plan:
 
     command: program and arguments of every worker. The options of `gradkv launch` tell of `workers`, `servers`,
         `elsewhere`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
+    initial: how many workers an elastic job starts with; 0 for other jobs. `workers` and `elsewhere` then count slots.
     host, port: where the scheduler listens; port 0 lets the system choose.
     public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
@@ -71,6 +73,7 @@ class Plan:
     workers: int
     servers: int
     elsewhere: int = 0
+    initial: int = 0
     gossip: bool = False
     min_workers: int = 0
     restarts: int = 0
@@ -137,9 +140,14 @@ class Plan:
         return self.share is None or self.share.scheduler
 
     @property
+    def is_elastic(self) -> bool:
+        """Whether workers may join and leave while the job runs."""
+        return self.initial > 0
+
+    @property
     def outlasts(self) -> bool:
         """Whether the job goes on without workers that failed."""
-        return self.gossip or self.min_workers > 0 or self.restarts > 0
+        return self.gossip or self.is_elastic or self.min_workers > 0 or self.restarts > 0
 
     @property
     def snapshots(self) -> str:
@@ -172,6 +180,7 @@ class Plan:
             role=process.role, root_uri=self.host, root_port=root_port, num_workers=self.workers,
             num_servers=self.servers, job=self.job, remote_workers=self.elsewhere or None,
             min_workers=max(self.min_workers, 1) if self.outlasts and not self.gossip else None,
+            max_workers=self.workers if self.is_elastic else None, initial_workers=self.initial or None,
         )  # fmt: skip
         if process.role is not Role.SCHEDULER:
             job |= environment_of(**{f"{process.role}_id": process.rank})
@@ -204,10 +213,14 @@ class Plan:
         """Return the command that starts a worker on another machine, and how long the job waits for it."""
         worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
         worker |= environment_of(root_uri=self.public.host)
-        seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.elsewhere, "worker")
+        awaited = (self.initial or self.workers) - self._here
+        seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(awaited, "worker")
+        text = f"waiting up to {seconds} s for {others} from other machines. " if awaited > 0 else ""
+        if self.is_elastic:
+            text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""
         return (
-            f"waiting up to {seconds} s for {others} from other machines. Start each one with\n  gradkv join "
+            f"{text}Start each one with\n  gradkv join "
             f"{option}{write_token(worker)} -- {shlex.join(self.command)}\n{self.public.advice(self.gossip)}"
         )
 

@@ -18,6 +18,8 @@ without snapshots, when the scheduler says that a lost worker cannot be replaced
 
 The scheduler of a job with servers can be replaced, since the new one learns its state from the servers and workers.
 
+An elastic job ends when its scheduler does. Workers that it lost on the way do not count for the exit code.
+
 A worker that had left the job in good order, and failed while it ended, is missed by nobody: only the exit code tells.
 
 Where the workers belong to torchrun, Slurm or Ray (`Plan.share`), only the scheduler is replaced. The loss of a server
@@ -42,6 +44,7 @@ from kvstore.terms import BEGIN_ANEW, Role
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that did not like its options or settings: another one would not either."""
 ALL_LOST = "all workers were lost"
+TOO_FEW = "too few workers were left, and none joined in time"
 QUIET = 3.0
 """Seconds that workers may take to end after a failure or a signal before people are told who is waited for."""
 
@@ -106,6 +109,7 @@ class Supervision:
     replaced: when workers were replaced.
     guests: how many workers are known to run on other machines.
     finished: the ranks of remote workers that took part and exited with code 0.
+    departed: the ranks that workers of an elastic job have given up.
     guests_ended: the launcher started all remote workers itself, and none is left.
     outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
@@ -127,6 +131,7 @@ class Supervision:
     replaced: list[float] = field(default_factory=list)
     guests: int = 0
     finished: set[int] = field(default_factory=set)
+    departed: set[int] = field(default_factory=set)
     guests_ended: bool = False
     outcome: dict[int, str] | None = None
     lost_servers: list[Process] = field(default_factory=list)
@@ -181,7 +186,7 @@ class Supervision:
         return self._all_workers_lost() and (bool(self.lost_servers) or waited_for_guests)
 
     def _all_workers_lost(self) -> bool:
-        return self.outcome is not None and set(self.outcome.values()) == {State.LOST}
+        return bool(self.outcome and set(self.outcome.values()) <= {State.LOST, State.VACANT})
 
     def failed_elsewhere(
         self,
@@ -202,7 +207,7 @@ class Supervision:
             if replaceable and self._halts_the_job(process, code, suspended):
                 return self._judge(process, code, now, suspended, left=False)
             text = f"{ended(process, code)} on its machine"
-            if replaceable and was_cut_off and self.plan.restarts:
+            if replaceable and was_cut_off and (self.plan.restarts or self.plan.is_elastic):
                 actions = [Say(f"{text}, which stopped responding; restarting it"), Restart(process)]
             elif replaceable and self.restarts:
                 actions = self._outlast(process, text, code, now)
@@ -211,6 +216,19 @@ class Supervision:
         if Restart(process) not in actions and not was_cut_off:
             self._causes[process.rank] = _how_ended(code)
         return [Exited(role=process.role, rank=process.rank, code=code, replaced=Restart(process) in actions), *actions]
+
+    def exited_before_start(self, process: Process, code: int, now: float) -> None:
+        """End an elastic job that cannot start, because one of the launcher's own workers has ended for good."""
+        if self.phase is not Phase.RUNNING or (code and self.restarts):
+            return
+        text = f"{ended(process, code)} before the job had started"
+        advice = "" if code else ". --max-workers is for scripts that create a store and use LocalSteps"
+        self._stop(text + advice, STOPPED - code if code < 0 else code or 1, now, 0.0)
+
+    def left_elsewhere(self, rank: int) -> list[Action]:
+        """A worker on another machine leaves an elastic job."""
+        self.departed.add(rank)
+        return [Exited(role=Role.WORKER, rank=rank, code=0, vacates=True)]
 
     def hear_status(self, processes: Sequence[ProcessStatus]) -> None:
         """Note whom the scheduler has given up. Workers that fail because the job is being stopped do not count."""
@@ -242,13 +260,17 @@ class Supervision:
         early = self.phase is Phase.STARTING
         text = ended(process, code) + (" before the job had started" if early else "")
         if not (code or early):  # the scheduler gave up
-            text = ALL_LOST
+            text = TOO_FEW if self.plan.is_elastic else ALL_LOST
         if suspended and code > 0:
             text = f"{', '.join(map(str, suspended))} was suspended by a signal; then {text}"
         elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
             text = f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
         if (process.role, code) == (Role.SCHEDULER, BEGIN_ANEW):
             text = "a lost worker cannot be replaced"
+            if 0 in self.departed:  # leaving uses up no restart
+                self.again = True
+                self._stop("worker 0 left before the first round", 1, now, 0.0)
+                return [Say(f"{self.verdict}; restarting the job")]
         exit_code = STOPPED - code if code < 0 else code or 1
         is_over = self.outcome is not None and not (self.lost_servers and self._all_workers_lost())
         if left or (process.role is Role.WORKER and is_over):  # nobody misses it
@@ -320,7 +342,8 @@ class Supervision:
             self.advice = self._used_up
             self._stop(f"{text}; fewer than {least} workers are left", exit_code, now, self.plan.grace)
             return []
-        self.first_loss = self.first_loss or (text, exit_code)
+        if not self.plan.is_elastic:
+            self.first_loss = self.first_loss or (text, exit_code)
         sequel = "the others continue" if self.workers or self.guests else "waiting for workers on other machines"
         return [Say(f"{text}; {sequel}{self._used_up}")] if others_train else []
 
@@ -385,6 +408,8 @@ class Supervision:
                     self._end()
             case Phase.RUNNING | Phase.LEAVING if self._all_finished and self._deadline == math.inf:
                 self._enter(Phase.LEAVING, now + self.plan.drain)  # a scheduler that was just replaced may not know
+            case Phase.RUNNING if self.plan.is_elastic:
+                pass  # joiners may carry on without the launcher's own workers
             case Phase.RUNNING if not self.workers and self.plan.elsewhere < self.plan.workers:
                 # Those elsewhere are done when the scheduler says so.
                 self._enter(Phase.LEAVING, math.inf if self.plan.elsewhere else now + self.plan.drain)
@@ -406,6 +431,8 @@ class Supervision:
     @property
     def _all_finished(self) -> bool:
         """Whether no worker runs, and no remote one is expected. A gossip job takes any number from `join`."""
+        if self.plan.is_elastic:
+            return self.outcome is not None and not self.workers
         are_done = self.guests_ended or (0 < self.plan.elsewhere == len(self.finished) and not self.plan.gossip)
         return are_done and not (self.workers or self.guests)
 

@@ -43,13 +43,15 @@ from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals
 from kvstore.server.scheduler.process import State
 from kvstore.server.tables import remark
-from kvstore.terms import Failure, Role
+from kvstore.terms import BEGIN_ANEW, Failure, Role
 
 if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers
 
 TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
+SLOTS_EVERY = 1.0
+"""Seconds between two looks at the slots of an elastic job."""
 ANSWER = 3.0
 """Seconds that the scheduler has to say whether a worker had left; longer than it takes to end."""
 HANDOVER = 0.5
@@ -109,11 +111,16 @@ def supervise(
                 if not supervision.again:
                     stopped = supervision.exit_code, ENDS + supervision.verdict
                     farewell = stopped if supervision.cut_short else (0, "")
+                    if gateway and plan.is_elastic and supervision.outcome and not supervision.cut_short:
+                        gateway.reception.guests.turn_away(supervision.outcome)
                     return supervision.exit_code
                 # A new id keeps the checkpoint files of the two jobs apart.
                 plan = _resumed(replace(plan, job=new_job()), sinks[1])
                 if not plan.env.get(ENVIRONMENT["resume"]):
                     _say(sinks[1], "there is no checkpoint yet; starting from scratch")
+                if gateway and plan.is_elastic:
+                    present = plan.workers - plan.elsewhere + len(gateway.reception.guests.present)
+                    plan = replace(plan, initial=min(max(present, plan.min_workers, 1), plan.workers))
                 supervision = Supervision(plan, supervision.restarts)
         finally:
             if gateway is not None:
@@ -160,6 +167,8 @@ class _Launch:
         self.children: dict[Process, subprocess.Popen[bytes]] = {}  # the latest process in each place
         self.started: list[subprocess.Popen[bytes]] = []  # all of them, with those that were replaced
         self.port = self.plan.port
+        self.slots_due = 0.0
+        self.job_started = False
         self.wants_torchrun = self.told_verdict = False
         self.streams: dict[int, tuple[Lines, Sink]] = {}
         self.selector = selectors.DefaultSelector()
@@ -322,16 +331,28 @@ class _Launch:
             if (process, code) == (SCHEDULER, 0):
                 self._states()  # it may have given up processes that have not ended
             left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == State.LEFT
+            if self.plan.is_elastic and process.role is Role.WORKER and self._states().get(0) == State.JOINING:
+                self.supervision.exited_before_start(process, code, now)
             self._act(self.supervision.exited(process, code, now, self._suspended(), left))
         if self.reception:
             reports = self.reception.receive()
             self._act(map(Say, self.reception.guests.take_news()))
+            if self.plan.is_elastic:
+                self._follow_slots(self.reception.guests, now)
             for guest, told in reports:
                 self._ended_elsewhere(self.reception.guests, guest, told, now)
             if self.ssh is not None:
                 self._act(self.ssh.look(self.supervision, self.reception.guests, now))
             self.supervision.guests = self.reception.guests.running
         self._act(self.supervision.tick(now))
+
+    def _follow_slots(self, guests: Guests, now: float) -> None:
+        """Keep the guests and the scheduler of an elastic job informed of each other."""
+        if now >= self.slots_due and self.supervision.takes_workers:
+            guests.follow_slots(self._states(), [process.rank for process in self.supervision.workers])
+            self.slots_due = time.monotonic() + SLOTS_EVERY
+        for rank in guests.take_departed():
+            self._act(self.supervision.left_elsewhere(rank))
 
     def _hear_adapter(self, adapter: Connection) -> None:
         """The adapter reports a replaced worker, or has died."""
@@ -359,8 +380,11 @@ class _Launch:
         if guest.rank is None or self.supervision.again:
             return
         process, state = Process(Role.WORKER, guest.rank), self._states().get(guest.rank)
+        if exit_code(self.children[SCHEDULER]) == BEGIN_ANEW:  # the worker may have failed only for that reason
+            return
         # A failure before the job's first start only makes room for another attempt, as after a misspelt command.
         took_part = state != State.JOINING or self.supervision.restarts < self.plan.restarts
+        took_part &= state != State.VACANT
         if told.code:
             replaceable = took_part and state != State.LEFT and not told.leaves
             actions = self.supervision.failed_elsewhere(
@@ -377,6 +401,7 @@ class _Launch:
             self.supervision.finished.add(guest.rank)
         # A guest whose worker finished well stays while restarts are left: the whole job may yet start again.
         may_start_again = state == State.LEFT and not told.code and self.supervision.restarts
+        may_start_again = may_start_again and not self.plan.is_elastic
         if not may_start_again and not self.supervision.cut_short:
             guests.dismiss(guest, vacant=not took_part or (self.plan.outlasts and state != State.LEFT))
             if self.ssh is not None:
@@ -399,7 +424,9 @@ class _Launch:
             runs = not self.plan.has_scheduler or exit_code(self.children[SCHEDULER]) is None
             if (status := self.link.ask(TICK)) is not None:
                 if all(p.state == State.JOINING for p in status.processes):
-                    return dict.fromkeys(range(self.plan.workers), State.JOINING)
+                    is_replaced = self.job_started and self.plan.is_elastic  # the scheduler, which knows nobody yet
+                    return {} if is_replaced else dict.fromkeys(range(self.plan.workers), State.JOINING)
+                self.job_started = True
                 states = {p.rank: p.state for p in status.processes if p.role is Role.WORKER}
                 self.supervision.outcome = states if self.link.last_status else None
                 self.supervision.hear_status(status.processes)

@@ -25,7 +25,7 @@ _OF_MACHINE = (
     "trace",  # it can overwrite a file
 )
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank", "gateway")
-_OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers")  # an import runs code
+_OF_SUPERVISOR = ("max_restarts", "dashboard", "imports", "remote_workers", "initial_workers")  # an import runs code
 _NEVER = tuple(ENVIRONMENT[name] for name in (*_OF_PROCESS, "job", "resume", *_OF_MACHINE, *_OF_SUPERVISOR))
 """What differs between processes or machines, or changes when the job starts again."""
 _ADVICE = "copy everything that `gradkv launch` printed between `join` and `--`"

@@ -84,10 +84,12 @@ def ranks(config: Config, processes: Collection[Process], role: Role) -> dict[st
     return {node: next(free) if rank is None else rank for node, rank in wanted.items()}
 
 
-def missing_text(config: Config, processes: Collection[Process]) -> str:
+def missing_text(
+    config: Config, processes: Collection[Process], roles: Collection[Role] = (Role.SERVER, Role.WORKER)
+) -> str:
     """Say who has not registered: '1 of 2 servers registered; missing: server 1'. Empty if the job is complete."""
     counts, names = [], []
-    for role in (Role.SERVER, Role.WORKER):
+    for role in roles:
         taken, total = set(ranks(config, processes, role).values()), count(config, role)
         absent = sorted(set(range(total)) - taken)
         if absent:

@@ -15,6 +15,7 @@ What else follows from a loss depends on the job's `Policy`:
 - By default the loss is final. A process that wakes up after it was taken for lost is told that it was removed.
 - If the job `outlasts` its workers, a new process may take the rank of a lost one (`_take_up`). It gets a `life` number
   one higher, by which servers tell it from its predecessor.
+  An elastic job builds on that (`elastic`).
 - If the job `resumes`, the scheduler itself may be replaced. The new one knows nobody, and says so to whoever beats.
   Each process then registers again with the rank that it has (`_recognise`).
 - If a worker `returns`, it registers again under its old rank, and newcomers get new ranks. Gossip jobs work this way.
@@ -190,7 +191,7 @@ class Membership:
                 "the scheduler does not recognize this process: one of the two was replaced or restarted during the job"
             )
             return PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
-        if process.state is State.LOST:
+        if process.is_replaceable:
             return self._removal(process)
         kind = type(message).__name__
         if process.state is not State.ACTIVE and not isinstance(message, Beat | Leave):
@@ -217,7 +218,11 @@ class Membership:
         return [acknowledged, *self.remove([process], State.LEFT, now)]
 
     def beat(self, process: Process, now: float) -> list[Action]:
-        return [Send(process.node, messages.Roster(gone=list(self.gone.values())))]
+        return [Send(process.node, self._roster())]
+
+    def _roster(self) -> messages.Roster:
+        entering = [p.rank for p in self.live if p.role is Role.WORKER and p.life and not p.trains]
+        return messages.Roster(gone=list(self.gone.values()), entering=entering)
 
     # --- coming ----------------------------------------------------------------------------------------------------
 
@@ -229,11 +234,10 @@ class Membership:
             error = self.refusal_of(message)
             if error:
                 return [failed(sender, error)]
-            if self._replaces and self._lost_worker(message) is None:
-                text = "the job has no lost worker to replace; waiting to replace the next one that is lost"
+            if self._replaces and (text := self.why_wait(message)):
                 return [Send(sender, messages.Waiting(text=text))]
             process = self._take_up(sender, message, now)
-        if process.state is State.LOST and not self.policy.returns:
+        if process.is_replaceable and not self.policy.returns:
             return [failed(sender, self._removal(process))]
         if process.state is State.LEFT:
             return []  # was under way when the process left
@@ -243,26 +247,45 @@ class Membership:
         if self.started:
             process.state = State.ACTIVE
             return self.let_in(process, message, now)
-        complete = len(self.processes) == self.config.num_workers + self.config.num_servers
-        return self.start_job(now) if complete else []
+        return self.start_job(now) if self.can_start(now) else []
+
+    def can_start(self, now: float) -> bool:
+        return len(self.processes) == self.config.num_workers + self.config.num_servers
+
+    def why_wait(self, register: Register) -> str:
+        """Return why a newcomer cannot replace a worker yet; '' if it can."""
+        if self._lost_worker(register) is None:
+            return "the job has no lost worker to replace; waiting to replace the next one that is lost"
+        return ""
+
+    def add_placeholder(self, role: Role, rank: int, template: Register, now: float) -> Process:
+        """Keep a rank under a node id like 'worker 3', until a process registers for it."""
+        register = structs.replace(template, role=role, rank=rank, endpoint="", host="", pid=0)
+        node = f"{role} {rank}"
+        self.processes[node] = Process(
+            node=node, register=register, last_heard=now, reachable=False, state=State.ACTIVE, rank=rank
+        )
+        return self.processes[node]
 
     def _recognise(self, sender: str, register: Register, now: float) -> list[Action]:
         """Take up a process that an earlier scheduler of this job let in; the first one shows that the job runs.
 
-        At that point every rank gets a placeholder, with a node id like 'worker 3', until its process registers. A
-        process that stays away is lost.
+        At that point every rank gets a placeholder. A process that stays away is lost.
         """
         if not self.started and register.job == self.job:
             self.started, self.ranks = True, self.config.num_workers
             self.processes.clear()  # processes that joined as if the job were new have to wait for a lost worker
             for role in (Role.SERVER, Role.WORKER):
                 for rank in range(count(self.config, role)):
-                    self.processes[f"{role} {rank}"] = Process(
-                        node=f"{role} {rank}", last_heard=now, reachable=False, state=State.ACTIVE, trains=True,
-                        register=structs.replace(register, role=role, rank=rank, endpoint="", host="", pid=0),
-                        rank=rank,
-                    )  # fmt: skip
+                    self.add_placeholder(role, rank, register, now).trains = True
+            for gone in register.vacant:
+                if vacant := self.processes.get(f"{gone.role} {gone.rank}"):
+                    vacant.state, vacant.life, self.gone[gone.role, gone.rank] = State.VACANT, gone.life, gone
+            self._collective.expect(self._original_workers)
         known = self.processes.get(f"{register.role} {register.rank}")
+        if known and known.state is State.VACANT and register.life > self.gone[known.role, known.rank].life:
+            known.state = State.ACTIVE  # it had joined, which the first process to come back did not know yet
+            del self.gone[known.role, known.rank]
         if known is None or known.state is not State.ACTIVE or register.job != self.job:
             text = f"{register.role} {register.rank} of job {register.job!r} was declared lost, or was replaced"
             return [failed(sender, PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0))]
@@ -320,7 +343,7 @@ class Membership:
         lost = [
             process
             for process in self.processes.values()
-            if process.state is State.LOST and process.role is Role.WORKER
+            if process.is_replaceable and process.role is Role.WORKER
             and (register.rank == process.rank or register.rank is process.register.rank is None)
         ]  # fmt: skip
         return min(lost, key=lambda process: process.rank, default=None)
@@ -349,7 +372,7 @@ class Membership:
         }
         start = messages.Start(
             job=self.job, rank=process.rank, servers=[servers[rank] for rank in range(len(servers))],
-            min_workers=self.config.min_workers, life=process.life,
+            min_workers=self.config.min_workers, life=process.life, gone=list(self.gone.values()),
         )  # fmt: skip
         return [Send(process.node, start)]
 
@@ -388,7 +411,7 @@ class Membership:
         known = self.gone.get((message.role, message.rank))
         if not named and message.replaced and known is not None:  # already out, but the replacement is news
             self.gone[known.role, known.rank] = structs.replace(known, replaced=True)
-            return [Send(process.node, messages.Roster(gone=list(self.gone.values()))) for process in self.live]
+            return [Send(process.node, self._roster()) for process in self.live]
         return self.remove(named, State.LOST, now, message.code, message.replaced)
 
     def remove(
@@ -397,7 +420,7 @@ class Membership:
     ) -> list[Action]:  # fmt: skip
         """Move processes out of the job, unless they are out already, and tell the others.
 
-        `state` is left or lost. A process that was still joining is forgotten.
+        `state` is left, lost or vacant. A process that was still joining is forgotten.
         """
         removed = []
         for process in processes:
@@ -414,7 +437,7 @@ class Membership:
             return []
         # The original worker 0, unlike a replacement, gives the job its initial values and settings.
         first = [process for process in removed if process.role is Role.WORKER and process.rank == process.life == 0]
-        if self._replaces and any(process.state is State.LOST and not process.trains for process in first):
+        if self._replaces and any(process.is_replaceable and not process.trains for process in first):
             self.finished, self.begins_anew = True, "worker 0 was lost before its first push"
             return []
         live = self.live
@@ -439,16 +462,22 @@ class Membership:
     def farewell(self, removed: Sequence[Process]) -> list[Action]:
         """Tell everybody which processes are out of the job, and end all calls that need them."""
         if self.policy.outlasts:
-            together = {process.rank for process in self.live if process.role is Role.WORKER and not process.life}
-            answers = self._collective.expect(together)
+            answers = self._collective.expect(self._original_workers)
         else:
             gone = [self.gone[process.role, process.rank] for process in removed if process.role is Role.WORKER]
             answers = [answer for worker in gone for answer in self._collective.depart(worker)]
-        roster = messages.Roster(gone=list(self.gone.values()))
+        roster = self._roster()
         return [Send(process.node, roster) for process in self.live] + self.answers(answers)
+
+    @property
+    def _original_workers(self) -> set[int]:
+        """The live ranks that replace nobody. Only they meet in barriers and agreements."""
+        return {process.rank for process in self.live if process.role is Role.WORKER and not process.life}
 
     def _removal(self, process: Process) -> PeerLostError:
         gone = self.gone[process.role, process.rank]
+        if gone.vacant:
+            return PeerLostError(f"worker {gone.rank} has left the job", role=str(gone.role), rank=gone.rank, age=0.0)
         if gone.exit_code is None:
             reason = (
                 f"it sent no heartbeat for {gone.age:.1f} s and was unreachable "

@@ -66,6 +66,7 @@ class State(StrEnum):
     ACTIVE = "active"
     LEFT = "left"
     LOST = "lost"
+    VACANT = "vacant"  # see `elastic`
 
 
 @dataclass(kw_only=True, eq=False)
@@ -109,6 +110,11 @@ class Process:
         """Whether others may still wait for this process."""
         return self.state in (State.JOINING, State.ACTIVE)
 
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether it is out without having finished, so that its rank may go to another process."""
+        return self.state in (State.LOST, State.VACANT)
+
     def hear(self, now: float) -> None:
         self.last_heard = now
         self.reachable = True
@@ -128,7 +134,8 @@ class Process:
         """Return what others are told of a process that left or was lost."""
         lost = self.state is State.LOST
         age = max(0.0, now - self.last_heard) if lost else 0.0
-        return Gone(self.role, self.rank, lost, age, code, self.life, replaced)
+        vacant = self.state is State.VACANT
+        return Gone(self.role, self.rank, lost or vacant, age, code, self.life, replaced, vacant)
 
     def describe(self) -> str:
         """Return 'worker 1 (host a, pid 7)'; with where it listens, and how it ended, if so."""

@@ -19,6 +19,7 @@ from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.observe.web import Observer
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
+from kvstore.server.scheduler.elastic import membership_of
 from kvstore.server.scheduler.membership import Membership
 from kvstore.terms import BEGIN_ANEW
 
@@ -86,7 +87,7 @@ def _membership(config: Config, journal: Path | None) -> tuple[Membership, Journ
     """Return the machine for this kind of job, and the journal that is to be kept."""
     job = config.job or secrets.token_hex(8)
     if config.num_servers:
-        return Membership(config, job), None
+        return membership_of(config, job), None
     from kvstore.server.gossip.coordinator import Coordinator  # needs NumPy
     from kvstore.server.gossip.journal import JournalFile, read_journal
 

@@ -47,7 +47,7 @@ from kvstore.network.messages import (
 from kvstore.network.wire import Wire
 from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.server.launch.plan import Plan
-from kvstore.server.scheduler.membership import Membership
+from kvstore.server.scheduler.elastic import membership_of
 from kvstore.server.shard.node import ServerMachine
 from kvstore.server.shard.shard import Shard
 from kvstore.terms import Failure, Frame, Key, Role
@@ -236,9 +236,10 @@ class Cluster:
         self.config = Config(num_workers=workers, num_servers=servers, **{**small, **settings})
         self.sync, self.average = sync, average
         self.simulator = Simulator(seed, faults)
-        self.simulator.add(SCHEDULER, Membership(self.config, "job"), listen_as="memory://scheduler", wire=Wire("job"))
+        scheduler = membership_of(self.config, "job")
+        self.simulator.add(SCHEDULER, scheduler, listen_as="memory://scheduler", wire=Wire("job"))
         self.servers = [f"server-{rank}" for rank in range(servers)]
-        self.workers = [Worker(self, rank) for rank in range(workers)]
+        self.workers = [Worker(self, rank) for rank in range(self.config.initial_workers or workers)]
         for rank, name in enumerate(self.servers):
             self.add(name, self.server(rank), f"memory://{name}")
         for worker in self.workers:

@@ -79,7 +79,7 @@ def _(machine: Membership) -> None:
         assert (process.state is State.JOINING) == (process.rank < 0) == (not machine.started), process
         gone = machine.gone.get((process.role, process.rank))
         assert (gone is None) == process.live, process
-        assert gone is None or gone.lost == (process.state is State.LOST), process
+        assert gone is None or gone.lost == process.is_replaceable, process
     assert math.isinf(machine._finish_at) or not any(process.role is Role.WORKER for process in machine.live)
 
 

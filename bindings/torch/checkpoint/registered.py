@@ -85,7 +85,7 @@ class RegisteredState:
         if data is not None:
             source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
             restore(data, f"the entry for {label} in {source}")
-        elif store.replaces:
+        elif store.replaces or self._checkpoints.is_newcomer:
             self._restore_replacement(stateful, name, label)
         elif store.joined_at:
             text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"
@@ -110,7 +110,8 @@ class RegisteredState:
 
     def _restore_replacement(self, stateful: Any, name: str, label: str) -> None:
         """Load the lost worker's last state. Another worker's serves too, unless it may describe that worker's data."""
-        intro, (own, other) = f"rank {self._store.rank} replaces a lost worker", self._latest_states
+        role = "is new to the training" if self._checkpoints.elastic else "replaces a lost worker"
+        intro, (own, other) = f"rank {self._store.rank} {role}", self._latest_states
         for source, checkpoint in filter(None, (own, other if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
                 deserialize_into(stateful, checkpoint.registered[name], f"the entry for {label} in {source}")

@@ -23,7 +23,14 @@ from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.worker import WorkerMachine
-from kvstore.errors import NotSupportedError, OperationTimeoutError, PeerLeftError, PeerLostError
+from kvstore.errors import (
+    CheckpointError,
+    ConfigError,
+    NotSupportedError,
+    OperationTimeoutError,
+    PeerLeftError,
+    PeerLostError,
+)
 from kvstore.machines.machine import server_address
 from kvstore.terms import Key, Role
 from kvstore.values.dtypes import NDArray
@@ -51,11 +58,13 @@ class DistCheckpoints(Checkpoints):
         """The rounds of the training before this job."""
         self.resumption: Resumption | None = None
         replacement = self._member.life > 0
+        self.elastic, self.is_newcomer = bool(config.max_workers), replacement
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
             if not replacement:
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint))
+                self.is_newcomer = self.elastic and bool(self.resumption.restorer.own_file_problem)
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
         self._writer = PeriodicWriter(self._worker(), config, machine, self.round_offset, self.periodic and sync)
@@ -69,10 +78,17 @@ class DistCheckpoints(Checkpoints):
         return self._member.min_workers > 0
 
     def register(self, name: str, entry: Entry) -> NDArray | None:
+        if self.elastic and entry.replicated:
+            raise ConfigError(
+                "a job with --max-workers needs the model on its servers, where joiners download it, but only the "
+                "workers hold it with DistributedOptimizer or a torch.optim optimizer in Trainer: use LocalSteps, or "
+                "launch without --max-workers"
+            )
         state = super().register(name, entry)
         if entry.serialize_periodic is not None:
             self._writer.include(entry)
-        if self.resumption is not None and state is None and entry.restore is not None and not entry.replicated:
+        is_missed = state is None and entry.restore is not None and not (entry.replicated or self.is_newcomer)
+        if self.resumption is not None and is_missed:
             self.resumption.restorer.warn_of_own_file()
         return state
 
@@ -89,9 +105,14 @@ class DistCheckpoints(Checkpoints):
             return Saver(self._worker()).save_servers(path)
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        if not self._writer.enabled:
-            return None
-        return latest_worker_state(Path(self._config.snapshot_dir), short_name(self._member.job), ranks)
+        folder, job = Path(self._config.snapshot_dir), short_name(self._member.job)
+        found = latest_worker_state(folder, job, ranks) if self._writer.enabled else None
+        if found is None and self.elastic and self._config.resume:
+            source = source_of(resumed(self._config.resume)[0])
+            for rank in sorted(source.ranks().intersection(ranks)):
+                with contextlib.suppress(CheckpointError):
+                    return f"rank {rank}'s checkpoint of round {self.round_offset}", source.read_worker(rank)
+        return found
 
     def before_push(self, pushed: Sequence[DistKey]) -> None:
         if self.resumption is not None:

@@ -38,7 +38,7 @@ from kvstore.errors import ClosedError, ConfigError, KVStoreError
 from kvstore.machines.handle import Handle
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot
-from kvstore.terms import Key, Role
+from kvstore.terms import Key
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
 
@@ -119,7 +119,7 @@ class PeriodicWriter:
 
     def _announce(self, number: int, busy: bool) -> None:
         """Tell all workers that a checkpoint follows this step, if this is the lowest live rank."""
-        if not all((Role.WORKER, rank) in self._machine.member.gone for rank in range(self._rank)):
+        if not self._machine.member.leads:
             return
         if busy:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)

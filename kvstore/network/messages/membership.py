@@ -20,7 +20,8 @@ from kvstore.terms import (
 
 class Gone(Entry, frozen=True):
     """A process that is out: `lost` (died, `age` seconds after it was last heard of) or closed in good order.
-    `life`: how many processes had this rank before it. `replaced`: another one is on its way to this rank."""
+    `life`: how many processes had this rank before it. `replaced`: another one is on its way to this rank.
+    `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure."""
 
     role: Role
     rank: Rank
@@ -29,6 +30,7 @@ class Gone(Entry, frozen=True):
     exit_code: int | None = None
     life: Count = 0
     replaced: bool = False
+    vacant: bool = False
 
 
 class Register(Tagged, frozen=True, kw_only=True, tag="register"):
@@ -36,7 +38,8 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
 
     `endpoint`: where the process listens. `rank`: the wanted one, None for any. `settings`: of a gossip worker, JSON
     of `GossipSettings`. A process that was part of the job before names that `job`, the `rank` and the `life` that it
-    had there (see `Start`), whether it `trains` (see `Beat`), and the last `round` in which it took part.
+    had there (see `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and which ranks
+    it knew to be `vacant`.
     """
 
     role: Role
@@ -52,6 +55,7 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     round: Count = 0
     life: Count = 0
     trains: bool = False
+    vacant: list[Gone] = []
 
 
 class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
@@ -64,7 +68,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     """The receiver is in the job: its rank, and where the servers listen, by rank.
 
     `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `life`: how many processes
-    had this rank before, and were lost.
+    had this rank before, and were lost. `gone`: as in `Roster`.
 
     A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
     begun, and from which worker it gets the model. There is no `source` for rank 0 at the start, nor for a worker that
@@ -80,6 +84,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     source: Peer | None = None
     min_workers: Count = 0
     life: Count = 0
+    gone: list[Gone] = []
 
 
 class Activity(StrEnum):
@@ -103,9 +108,13 @@ class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
 
 
 class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
-    """Who is out. Sent on every change and in answer to every beat, so a lost one does no harm."""
+    """Who is out. Sent on every change and in answer to every beat, so a lost one does no harm.
+
+    `entering`: replacement workers that have not pushed yet.
+    """
 
     gone: list[Gone] = []
+    entering: list[Rank] = []
 
 
 class Probe(Tagged, frozen=True, kw_only=True, tag="probe"):
@@ -133,13 +142,15 @@ class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
 
 
 class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
-    """A launcher saw a process end. `replaced`: it starts another one in its place."""
+    """A launcher saw a process end. `replaced`: it starts another one in its place. `vacates`: the worker is
+    leaving an elastic job, and may still run."""
 
     role: Role
     rank: Rank
     code: int
     replaced: bool = False
     life: Count | None = None  # of a process that tells of itself: another may have its rank by now
+    vacates: bool = False
 
 
 class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
