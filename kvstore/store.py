@@ -35,6 +35,7 @@ from kvstore.errors import NotSupportedError, public
 from kvstore.machines.handle import Handle, done_at_once
 from kvstore.parameters import canonical, wrong_parameter
 from kvstore.terms import Key, Role
+from kvstore.values.participation import Participation
 from kvstore.values.progress import UserState, replaced_user_state, without_own
 
 if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half of the time in which they start
@@ -58,6 +59,8 @@ class KVStore(BaseStore):
     _on_change: Callable[[tuple[int, ...]], object] | None = None
     _extrapolated: frozenset[Key] = frozenset()
     _checkpoints: Checkpoints | None = None
+    participation = Participation()
+    """The interface through which `LocalSteps` catches up with rounds that this worker has missed."""
 
     @property
     def checkpoints(self) -> Checkpoints:

@@ -33,6 +33,8 @@ class Receiver:
 
     credit = 1
     """The credit of pulls counts uncompressed bytes. These pulls get this many times as much."""
+    late = False
+    """Whether an answer has said that the key's rounds continue without this worker."""
 
     def lend(self) -> NDArray | None:
         """Return the copy of the value, if this receiver keeps one."""
@@ -50,6 +52,7 @@ class Receiver:
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         """Write the chunk that has arrived. Raises ProtocolError or PayloadError before anything is written."""
+        self.late |= value.late
         data = self.take(value, frame)
         if data.size != target.size:
             text = f"chunk {value.asked.chunk} of key {value.asked.key!r} arrived with {data.size} bytes"
@@ -359,6 +362,7 @@ class HeldCopy(Receiver):
 
     def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         """Bring a chunk to the version that has arrived, and write it. After an error the copy is unchanged."""
+        self.late |= value.late
         chunk, out = value.asked.chunk, target.view(self._dtype)
         held, context = self.version(chunk), self._context(chunk)
         if value.version == held and chunk in self._payloads:
@@ -373,14 +377,17 @@ class HeldCopy(Receiver):
             copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
             out[:] = copy
         elif value.base == 0:
-            whole = _codec_of(value), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
+            whole = _codec_of(value, value.codec), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
             add_difference(out, *whole, context, from_zero=True)
             self._payloads[chunk] = whole
             if len(self._payloads) == chunk_count(self._elements, self._chunk_elements):
                 self._values, self._detached, self._lent = None, {}, False
         elif value.base == held:
             copy = self._to_change(context, out)
-            add_difference(copy, _codec_of(value), Payload(frame, value.meta), context)
+            if value.missed:
+                copy[:] = _with_differences(copy, value, frame, context)
+            else:
+                add_difference(copy, _codec_of(value, value.codec), Payload(frame, value.meta), context)
             out[:] = copy
         else:
             raise _refused(value, f"it is a delta against version {value.base}, but this worker has version {held}")
@@ -405,9 +412,20 @@ class HeldCopy(Receiver):
         return copy
 
 
-def _codec_of(value: ValueEntry) -> Codec:
+def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: Context) -> NDArray:
+    """Return a new array: the chunk after the differences of several rounds, added one by one as the server did."""
+    result, data = held.copy(), np.frombuffer(frame, np.uint8)
+    if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
+        raise _refused(value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have")
+    for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:
+        add_difference(result, _codec_of(value, codec), Payload(data[:size].copy(), meta), context)
+        data = data[size:]
+    return result
+
+
+def _codec_of(value: ValueEntry, name: str) -> Codec:
     try:
-        return codec_named(value.codec)
+        return codec_named(name)
     except UnknownNameError as error:
         raise _refused(value, str(error)) from None
 

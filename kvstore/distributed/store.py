@@ -33,6 +33,7 @@ from kvstore.distributed.rows.parts import ChosenRows, destination_of
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer, Comparison
+from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
 from kvstore.machines.delivery import Deliveries
@@ -93,6 +94,10 @@ class DistStore(KVStore):
             config, machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
         self._resumption = self._checkpoints.resumption
+        self.participation = DistParticipation(
+            self._calls, self._assigner, self._keys, self._opened, life=self._member.life,
+            replaceable=self._member.min_workers > 0, grows=False,
+        )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
 

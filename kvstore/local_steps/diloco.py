@@ -18,12 +18,17 @@ staggered steps, which spreads the traffic evenly.
 An external update y, such as weights that the user loads between rounds (`set_weights`), is not a pseudo-gradient.
 Before its next push, rank 0 sets the servers' x to y, uncompressed, and pushes y - x_w. Other workers need not know
 about it: their pushes stay small.
+
+A worker that joins a running job, or misses a `round_deadline`, is *behind*. Within one call of `step` it catches up
+with the global weights and the step count, while the others continue (`KVStore.participation`).
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import timedelta
 from enum import Enum, auto
 from typing import Annotated, Any
 from weakref import WeakKeyDictionary
@@ -36,7 +41,7 @@ from kvstore.local_steps.arrays import broadcast, checksum, flatten, validate, w
 from kvstore.local_steps.balance import SPEEDS, Balancer
 from kvstore.local_steps.fragment import Fragment, is_aborted, partition
 from kvstore.local_steps.outer import Merge, is_default, outer_optimizer
-from kvstore.local_steps.settings import aliased, check_equal_on_all_ranks, sync_interval
+from kvstore.local_steps.settings import aliased, check_equal_on_all_ranks, deadline_seconds, sync_interval
 from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.machines.interrupts import held
 from kvstore.optimizer.rules import Decay
@@ -47,6 +52,8 @@ from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
 
 _OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
 """For each store, the token of the newest `LocalSteps`, which has set its optimizer, compression and keys."""
@@ -89,6 +96,7 @@ class LocalSteps:
         delay: int = 0,
         fragments: int = 1,
         balance: bool = False,
+        round_deadline: float | str | timedelta | None = None,
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
@@ -109,6 +117,8 @@ class LocalSteps:
             fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
             balance: let stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
                 worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`.
+            round_deadline: seconds, or a duration such as '2min'. That long after its first push, a round completes
+                without the late workers. They catch up and skip steps, so loop `while local.steps < total`.
             every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:
@@ -130,11 +140,15 @@ class LocalSteps:
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
         schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
-        check_equal_on_all_ranks(kv, outer, compression_params, list(named), **schedule)
+        deadline = deadline_seconds(round_deadline, compression_params)
+        check_equal_on_all_ranks(kv, outer, compression_params, list(named), round_deadline=deadline, **schedule)
 
         self.kvstore = kv
         self.sync_every = self.every = every
         self.delay = delay
+        self.round_deadline = deadline
+        self.catch_ups = 0
+        """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
         """The names of arrays that are no longer trained. The outer momentum does not move them."""
         self._token = _configure_store(kv, outer, compression_params)
@@ -148,6 +162,11 @@ class LocalSteps:
         self.steps = steps_after(kv, kv.joined_at, every) if kv.joined_at else 0
         """The step count. A replacement worker and a resumed job do not begin at 0, so train
         `while local.steps < total`."""
+        self._behind = kv.participation.is_behind(())
+        self._announced = False
+        """Whether the servers know the step from which this worker trains."""
+        if self._behind and (job_step := kv.participation.job_step) is not None:
+            self.steps = job_step
         self.start = write(arrays, self._global_weights().items())
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
 
@@ -171,6 +190,10 @@ class LocalSteps:
         as a step.
         """
         self._check_owner()
+        if self._behind and (caught_up := self._catch_up(arrays)) is not None:
+            return caught_up
+        if not self._announced:
+            self._announce([], self.steps)
         steps, starting, ending = self._schedule()
         without_store = self._phase is _Phase.RESUMING_WITHOUT_STORE
         weights = self._validate(arrays) if starting or ending or without_store or not self.steps else {}
@@ -185,13 +208,14 @@ class LocalSteps:
             self._balancer.stop_timer()
         try:
             with self._synchronizing():
+                if starting:  # with `balance`, this step may have passed the count at which their rounds begin
+                    self._announce(starting, max(steps - (steps - f.offset) % self.sync_every for f in starting))
                 for fragment in starting:
                     fragment.prepare_sync(weights, self.steps, self.frozen, borrow=not self.delay)
-                if starting and self.kvstore.replaces:
-                    self._catch_up(starting[0])
                 if self._fragments[0] in starting:
                     record_round(self.kvstore, self.steps)
-                return self._perform_sync(ending, arrays, weights)
+                arrays = self._perform_sync(ending, arrays, weights)
+            return self._catch_up_if_behind(arrays)
         finally:
             if self._balancer is not None:
                 self._balancer.start_timer()
@@ -206,25 +230,32 @@ class LocalSteps:
         weights = self._validate(arrays)
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
-        while self._balancer is not None and self.steps % self.sync_every:  # other ranks may be a round ahead
+        last_step = self.steps if self._balancer is None else self.steps + -self.steps % self.sync_every
+        arrays = self._catch_up_if_behind(arrays)
+        while self.steps < last_step:  # with `balance`, other ranks may be a round ahead
             arrays = self.step(arrays)
         with self._synchronizing():
             pending = [fragment for fragment in self._fragments if fragment.pending is not None]
             arrays = self._perform_sync(pending, arrays, self._validate(arrays))
+            arrays = self._catch_up_if_behind(arrays)
+            if self.steps > last_step:  # the others have finished without this worker, and have continued
+                return arrays
             if self._synced:
+                self._announce([], self.steps, final=True)
                 return arrays
             weights, self._phase, self._synced = self._validate(arrays), _Phase.TRAINING, True
             fragments = [fragment for fragment in self._fragments if fragment.global_weights]
+            self._announce(fragments, self.steps, final=True)
             for fragment in fragments:
                 fragment.prepare_sync(weights, self.steps, self.frozen, borrow=True)
             record_round(self.kvstore, self.steps)
-            return self._perform_sync(fragments, arrays, weights)
+            return self._catch_up_if_behind(self._perform_sync(fragments, arrays, weights))
 
     @property
     def syncs_next(self) -> bool:
         """Whether the next call of `step` sends weights or writes them."""
         _, starting, ending = self._schedule()
-        return bool(starting or ending)
+        return bool(starting or ending) or self._behind
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -296,7 +327,7 @@ class LocalSteps:
             fragment.join()
         global_weights = self._global_weights()
         self.kvstore.pull(list(global_weights), out=list(global_weights.values()))
-        self.steps = state["steps"]
+        self.steps, self._announced = state["steps"], False
         if "checksum" in state:
             store_matches = state["checksum"] == checksum(global_weights.values())
         else:  # written by an earlier version
@@ -347,12 +378,52 @@ class LocalSteps:
         arrays = write(arrays, (pair for fragment in fragments for pair in fragment.result(weights)))
         for fragment in fragments:
             fragment.end_round()
+        self._behind = self.kvstore.participation.is_behind(self._outs(fragments))
         return arrays
 
-    def _catch_up(self, pushed: Fragment) -> None:
-        """Advance a replacement worker's step count to that of the round that it has just joined."""
-        previous = steps_after(self.kvstore, self.kvstore.round - 1, self.sync_every)
-        self.steps = max(self.steps, previous - previous % self.sync_every + (pushed.offset or self.sync_every))
+    def _announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
+        keys, pushed = self._outs(self._fragments), self._outs(starting)
+        self.kvstore.participation.announce(keys, pushed, step, final, self.round_deadline)
+        self._announced = True
+
+    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        return (self._catch_up(arrays) if self._behind else None) or arrays
+
+    def _catch_up(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any] | None:
+        """Enter the job's rounds, and return the global weights; None if a joiner's first step is still valid."""
+        self._validate(arrays)
+        kv, joins, steps = self.kvstore, not self._announced, self.steps
+        before = checksum(self._global_weights().values()) if joins else None
+        with held():
+            for fragment in self._fragments:
+                fragment.join()
+            entered = kv.participation.catch_up(self._outs(self._fragments))
+            self._behind, self._announced = False, True
+            self.catch_ups += 1
+            if entered is not None:
+                self.steps = entered.step if joins else max(steps, entered.step)
+                record_round(kv, entered.step)
+            ends_round = not self.steps % self.sync_every and not self.delay and len(self._fragments) == 1
+            self._phase, self._synced = _Phase.TRAINING, ends_round or (entered is not None and entered.final)
+            for fragment in self._fragments:
+                fragment.load_state({}, {})
+            if self._balancer is not None:
+                self._balancer.rebalance()
+                self._balancer.start_timer()
+            if not joins:
+                log.warning(
+                    "rank %d was late for a round at step %d, and continues at step %d", kv.rank, steps, self.steps
+                )
+            elif self.steps == steps and before == checksum(self._global_weights().values()):
+                return None
+            return write(arrays, self._global_weights().items())
+
+    @staticmethod
+    def _outs(fragments: list[Fragment]) -> dict[Key, NDArray]:
+        outs = {key: array for fragment in fragments for key, array in fragment.global_weights.items()}
+        for balancer in filter(None, (fragment.balancer for fragment in fragments)):
+            outs[SPEEDS] = balancer.speeds
+        return outs
 
     def _global_weights(self) -> dict[Key, NDArray]:
         return {key: array for fragment in self._fragments for key, array in fragment.global_weights.items()}

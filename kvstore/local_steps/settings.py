@@ -10,17 +10,30 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from kvstore.agreement import agree_on_settings
-from kvstore.compression.policy import RAW
-from kvstore.compression.registry import params_to_strings, parse_params, type_name
+from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
 from kvstore.terms import Key
+from kvstore.units import SECONDS
 
 
 def sync_interval(sync_every: int | None, every: int | None) -> int:
     """Return the number of steps between rounds, given by either name. Raises ParameterError."""
     return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
+
+
+def deadline_seconds(round_deadline: object, compression_params: Mapping[str, Any] | str | None) -> float | None:
+    """Return the seconds for which a round stays open, None for no limit. Raises ParameterError."""
+    if round_deadline is None:
+        return None
+    for params in () if compression_params is None else CompressionPolicy.parse(compression_params).all_params():
+        if codec_class(params.type).accumulates:
+            allowed = f"None with the codec {params.type}, which needs the push of every worker in every round"
+            raise wrong_parameter("LocalSteps", "round_deadline", round_deadline, allowed)
+    duration = Annotated[float, Meta(gt=0, le=1e9), SECONDS.meta]
+    return float(convert_value(round_deadline, duration, "round_deadline", "LocalSteps"))
 
 
 def aliased(annotation: Any, **values: object) -> Any:
@@ -38,7 +51,7 @@ def check_equal_on_all_ranks(
     outer: OptimizerSpec,
     compression_params: Mapping[str, Any] | str | None,
     keys: Sequence[Key],
-    **schedule: int,
+    **schedule: float | None,
 ) -> None:
     """Raise MismatchError unless all workers have these settings. Defaults are compared by their effective values."""
     settings: dict[str, object] = {
@@ -48,7 +61,7 @@ def check_equal_on_all_ranks(
         "outer momentum warm-up": outer.params.get("momentum_warmup"),
         "outer_merge": outer.params.get("merge") or "mean",
     }
-    if schedule["fragments"] > 1:  # arrays are assigned to fragments by position
+    if schedule["fragments"] != 1:  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
     codec = RAW if compression_params is None else parse_params(compression_params)
     settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}

@@ -26,8 +26,11 @@ from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.copies import LazyDifference, add_difference, encode_difference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.messages.data import MissedEntry
+from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Array
-from kvstore.server.shard.stored import JOINT, Difference, StoredChunk, StoredKey
+from kvstore.server.shard.history import Difference
+from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.terms import Frame
 
 
@@ -53,6 +56,11 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
     if chunk.difference is not None and asked.held >= 0 and chunk.difference.base in (0, asked.held):
         codec, meta, frame, base = chunk.difference
         return ValueEntry(asked, chunk.version, codec, meta, base), frame
+    if differences := chunk.history.between(asked.held, chunk.version):
+        *earlier, last = differences
+        missed = [MissedEntry(codec, meta, frame_bytes(frame)) for codec, meta, frame, _ in earlier]
+        entry = ValueEntry(asked, chunk.version, last.codec, last.meta, asked.held, missed=missed)
+        return entry, b"".join(difference.frame for difference in differences)
     return ValueEntry(asked, chunk.version), chunk.value.view(np.uint8).data
 
 
@@ -85,6 +93,8 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, 
     if not is_sum:
         add_difference(value, codec, payload, context)
         chunk.advance(master if feedback else _restarted(master, target, value), value, encoded)
+        if stored.keeps_history:
+            chunk.history.add(encoded, limit=value.nbytes)
     elif codec.pull_feedback:
         value = _decoded(codec, payload, context)
         chunk.set_value(value.astype(master.dtype, copy=False), value, encoded, unsent=master - value)

@@ -10,12 +10,14 @@ Rank 0 *assigns* a key its value (init, broadcast), and the key's `epoch` counts
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
 import numpy as np
+from msgspec import structs
 
 from kvstore.compression.kernels.threads import RunTasks, in_order
 from kvstore.compression.policy import CompressionPolicy, policy_from_json
@@ -41,6 +43,7 @@ from kvstore.network.messages import (
     PushEntry,
 )
 from kvstore.network.messages.broadcast import Supply
+from kvstore.network.messages.participation import AnnouncePosition
 from kvstore.network.messages.rows import ROWS, ReadRows, WriteRows
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
@@ -48,6 +51,7 @@ from kvstore.server.shard.installed_optimizer import InstalledOptimizer
 from kvstore.server.shard.publish import follow, value_for
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.rows.requests import describe_state, pulled, read_rows, reset_state, with_ids, write_rows
+from kvstore.server.shard.schedule import Schedule
 from kvstore.server.shard.stored import (
     JOINT,
     StoredChunk,
@@ -63,6 +67,8 @@ from kvstore.server.shard.workers import Workers
 from kvstore.terms import Frame, Key, PatientRequest, Role
 from kvstore.values.chunks import chunk_range
 from kvstore.values.dtypes import accumulator, named_dtype
+
+log = logging.getLogger("kvstore.server")
 
 NEAR = 8
 """A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
@@ -91,6 +97,7 @@ class Shard:
         """The store's optimizer under None, and those of single row-sparse keys."""
         self._out = Outbox(config.message_bytes)
         self._waiting = Waiting(self._out)
+        self._schedule = Schedule(self.stored)
         self._changed = False
         self.compression: str | None = None
         self._policy: CompressionPolicy | None = None
@@ -134,10 +141,14 @@ class Shard:
             case messages.Declare():
                 if self.workers.replace(message.rank, message.life, sender):
                     self._forget_pieces(message.rank)
+                    self._forget_versions(message.rank)
                     self._after_loss()
                     if message.rank == 0:
                         self._forget_undefined_epochs()
-                self._serve(sender, message, now, partial(self._declare, sender, message))
+                self._serve(sender, message, now, partial(self._declare, sender, message, now))
+            case AnnouncePosition():
+                self._schedule.announce(message, now)
+                self._out.done(sender, message.sequence)
             case messages.SetOptimizer():
                 self._serve(sender, message, now, partial(self._set_optimizer, sender, message))
             case messages.ReadState():
@@ -181,11 +192,28 @@ class Shard:
         return [Send(sender, notice) for sender in self._waiting.extend(now)]
 
     def tick(self, now: float) -> list[Action]:
+        for stored, chunk in self._schedule.overdue(now):
+            self._drop_late_workers(stored, chunk)
         self._waiting.expire(now)
         return self._out.take()
 
+    def _drop_late_workers(self, stored: StoredKey, chunk: StoredChunk) -> None:
+        """Continue without the workers that an overdue round waits for, if enough others have pushed."""
+        number, position = chunk.round + 1, self._schedule.latest
+        there, active = chunk.open[JOINT, number].settled, self.workers.active(stored.key)
+        late = [rank for rank in self.workers.awaited(stored.key, number, there) if rank in active]
+        if position is None or not late or len(there & active) < self.workers.quorum:
+            return
+        for rank in late:
+            text = "worker %d missed the round deadline of %g s at step %d: rounds continue without it until it is back"
+            log.warning(text, rank, self._schedule.deadline, position.step)
+            for key in position.keys:
+                self.workers.withdraw(rank, key)
+        self._after_loss()
+
     def peer_gone(self, gone: Gone) -> list[Action]:
         if gone.role == Role.WORKER and self.workers.lose(gone):
+            self._forget_versions(gone.rank)
             self._after_loss()
         return self._out.take()
 
@@ -194,6 +222,11 @@ class Shard:
             for chunk in stored.chunks.values():
                 if isinstance(chunk, RowChunk):
                     chunk.forget_pieces(rank)
+
+    def _forget_versions(self, rank: int) -> None:
+        for stored in self.stored.values():
+            for chunk in stored.chunks.values():
+                chunk.history.forget(rank)
 
     def _after_loss(self) -> None:
         for stored in self.stored.values():
@@ -270,9 +303,12 @@ class Shard:
             answers = list(pulled(chunk, entry, ids, pusher, stored.whose(rank)))
         else:
             answers = [chunk.by_digest(entry) or value_for(chunk, entry)]
+        late = self.workers.is_late(rank, stored.key)
         for value, frame in answers:
+            # A worker that is catching up asks for the same differences again if its connection breaks.
+            chunk.history.note(rank, entry.held if value.missed else value.version)
             stored.count_pull(frame)
-            self._out.value(sender, value, frame)
+            self._out.value(sender, structs.replace(value, late=True) if late else value, frame)
         return None
 
     def _with_value(self, entry: ChunkEntry) -> tuple[StoredKey, StoredChunk] | None:
@@ -360,7 +396,7 @@ class Shard:
         master = value.astype(accumulator(value.dtype), copy=False)
         return StoredChunk(entry.key, entry.chunk, start, master, value, entry.epoch, sequence)
 
-    def _declare(self, sender: str, message: messages.Declare) -> Lack | None:
+    def _declare(self, sender: str, message: messages.Declare, now: float) -> Lack | None:
         if message.life and not self.workers.has_place(message.rank, sender):
             return None  # it died, and nobody waits for the answer
         if message.defines:
@@ -373,7 +409,12 @@ class Shard:
         for entry in message.entries:
             check_declaration(entry, self._definitions[entry.key], message.rank)
         entries = [self._declare_key(message, entry) for entry in message.entries]
-        self._out.add(Send(sender, messages.Declared(sequence=message.sequence, entries=entries)))
+        needed = any(len(self.workers.active(entry.key)) < self.workers.quorum for entry in message.entries)
+        answer = messages.Declared(
+            sequence=message.sequence, entries=entries, position=self._schedule.reached(),
+            wait=0.0 if needed else self._schedule.next_expected_in(now),
+        )  # fmt: skip
+        self._out.add(Send(sender, answer))
         return None
 
     def _define(self, message: messages.Declare) -> None:
@@ -421,6 +462,9 @@ class Shard:
         latest = entry.round if message.enters and not stored.sync else max(entry.round, stored.latest_round)
         if message.enters:
             self.workers.enter(message.rank, entry.key, latest)
+        elif message.withdraws:
+            self.workers.withdraw(message.rank, entry.key)
+        if message.enters or message.withdraws:
             self._updates.advance_key(stored)
         for chunk in stored.chunks.values():
             self._updates.skip(stored, chunk, message.rank, entry.round)

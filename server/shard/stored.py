@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from kvstore.errors import (
 from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Aggregate, Array
+from kvstore.server.shard.history import Difference, History
 from kvstore.terms import Frame, Key, Number, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.digests import ZEROS, digest_of
@@ -32,15 +33,6 @@ from kvstore.values.rows import Rows
 
 JOINT = -1
 """Used in place of a rank for the rounds of a synchronous key, which belong to all workers together."""
-
-
-class Difference(NamedTuple):
-    """A chunk's value for workers that hold version `base` (0: zeros): they add to it what `frame` decodes to."""
-
-    codec: str
-    meta: dict[str, int | float | str]
-    frame: Frame
-    base: int
 
 
 @dataclass(eq=False)
@@ -79,6 +71,7 @@ class StoredChunk:
     base: int = 0
     version: int = 1
     difference: Difference | None = None
+    history: History = field(default_factory=History)
     unsent: Array | None = None
     after_round: Callable[[], None] | None = None
     """Called after each round or push that was applied: a snapshot waits for one."""
@@ -191,6 +184,8 @@ class StoredKey:
     sent: SentShare = field(default_factory=SentShare)
     pull_codec: Codec | None = None
     earlier: int | None = None
+    keeps_history: bool = False
+    """Whether workers may miss rounds, and catch up from each chunk's `history`."""
 
     @property
     def complete(self) -> bool:

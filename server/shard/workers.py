@@ -4,6 +4,8 @@ Without `min_workers`, every round needs every worker. With it, rounds go on wit
 many are left. The process that takes its place has a higher `life` number, by which the server tells it from its
 predecessor, should that wake up. Nobody waits for the newcomer until it enters the rounds of a key, which it does just
 before its first push (`kvstore/distributed/startup/assign`).
+
+A worker that has missed a round's deadline is *late*: nobody waits for it either, until it enters again.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ class Workers:
         """Ranks that are out, and for which no newcomer has entered: new keys do not wait for them."""
         self._counts_from: dict[Key, dict[int, float]] = {}
         """For each key, the round from which a rank that was lost counts again; infinity until it has entered."""
+        self._late: dict[Key, set[int]] = {}
         self._successors: dict[int, tuple[int, str]] = {}
         """The life and the address of each process that has taken the place of a lost worker."""
 
@@ -54,6 +57,8 @@ class Workers:
         return rank in self._successors
 
     def _vacate(self, rank: int) -> None:
+        for late in self._late.values():
+            late.discard(rank)
         if self.min_workers:
             self._vacant.add(rank)
             for counts_from in self._counts_from.values():
@@ -66,6 +71,26 @@ class Workers:
         """Wait for the pushes of a newcomer from the round after `after` on."""
         self._vacant.discard(rank)
         self._counts_from[key][rank] = after + 1
+        self._late.get(key, set()).discard(rank)
+
+    def withdraw(self, rank: int, key: Key) -> None:
+        """Do not wait for the pushes of a live worker, until it enters."""
+        if (counts_from := self._counts_from.get(key)) is not None and counts_from.get(rank) != math.inf:
+            counts_from[rank] = math.inf
+            self._late.setdefault(key, set()).add(rank)
+
+    def is_late(self, rank: int, key: Key) -> bool:
+        return rank in self._late.get(key, ())
+
+    @property
+    def quorum(self) -> int:
+        """The fewest workers with which a round completes."""
+        return max(self.min_workers, 1)
+
+    def active(self, key: Key) -> set[int]:
+        """Return the live workers that take part in the key's rounds."""
+        counts_from = self._counts_from.get(key, {})
+        return {rank for rank in range(self.count) if rank not in self.gone and counts_from.get(rank) != math.inf}
 
     def awaited(self, key: Key, number: int, there: set[int]) -> list[int]:
         """Return the ranks that round `number` of a key needs beside those that are `there`."""
@@ -74,9 +99,10 @@ class Workers:
         if not (absent and counts_from):
             return absent
         lost = sum(first == math.inf for first in counts_from.values())
-        if self.count - lost < self.min_workers:  # too few are left: wait for everybody
+        if self.count - lost < self.quorum:  # too few are left: wait for everybody
             return absent
-        return [rank for rank in absent if number >= counts_from.get(rank, 0)]
+        awaited = [rank for rank in absent if number >= counts_from.get(rank, 0)]
+        return awaited if awaited or there else sorted(self._late.get(key, ()))  # theirs may be the only pushes
 
     def has_place(self, rank: int, sender: str) -> bool:
         """Whether this process, which took the place of a lost one, still has it."""

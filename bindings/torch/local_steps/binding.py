@@ -7,6 +7,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -77,6 +78,7 @@ class LocalSteps:
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
+        round_deadline: float | str | timedelta | None = None,
         replica_size: int | None = None,
         auto_resume: bool = True,
         exclude: Exclude = None,
@@ -108,6 +110,7 @@ class LocalSteps:
             "every": every, "sync_every": sync_every, "outer_lr": outer_lr, "outer_momentum": outer_momentum,
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
             "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
+            "round_deadline": round_deadline,
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)
@@ -115,6 +118,8 @@ class LocalSteps:
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         if balance and layout.sharded:
             raise refused("balance", balance, "False for a sharded model, whose shards must take the same steps")
+        if round_deadline is not None and layout.sharded:
+            raise refused("round_deadline", round_deadline, "None for a sharded model, whose shards must stay in step")
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         self._worker: Worker | None = None
         self._status = WorkerStatus()
@@ -137,7 +142,7 @@ class LocalSteps:
             collect = partial(per_process.collect, self._leader_registered)
             self._view = StoreView(layout, name, before_save=collect, after_load=self._after_store_load)
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
-        self._catch_up = ScheduleCatchUp(self.kvstore.rank) if self.kvstore.replaces else None
+        self._catch_up = ScheduleCatchUp(self.kvstore.rank)
 
     @staticmethod
     def has_job() -> bool:
@@ -185,8 +190,7 @@ class LocalSteps:
         """
         self._register(stateful_objects)
         self._registered += stateful_objects
-        if self._catch_up is not None:
-            self._catch_up.add(stateful_objects)
+        self._catch_up.add(stateful_objects)
 
     keep = register_state
 
@@ -205,14 +209,14 @@ class LocalSteps:
         self._refresh()
         has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._registered)
         step, synchronizes = partial(Worker.step, has_registered_optimizer=has_optimizer), self._status.syncs_next
+        catch_ups = self._status.catch_ups
         if synchronizes:
             self._run_round(step)
         else:
             self._run_and_broadcast(step)
-        if self._catch_up is not None:  # a replacement's step count advances at its start, and again in its first round
+        self._catch_up.observe_step()
+        if self._status.catch_ups > catch_ups:
             self._catch_up.advance_to(self.steps)
-            if synchronizes:
-                self._catch_up = None
 
     def finish(self) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.

@@ -48,6 +48,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     steps: int = 0
     syncs_next: bool = False
     rounds: int = 0
+    catch_ups: int = 0
     byte_counts: dict[str, int] = {}
 
 
@@ -114,7 +115,7 @@ class Worker:
         if self._byte_counts is None:
             total = self.kvstore.stats()["total"]
             self._rounds, self._byte_counts = self.kvstore.round, {name: total[name] for name in _BYTE_COUNTERS}
-        return WorkerStatus(self.steps, self._local.syncs_next, self._rounds, self._byte_counts)
+        return WorkerStatus(self.steps, self._local.syncs_next, self._rounds, self._local.catch_ups, self._byte_counts)
 
     def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> bool:
         """Return whether they may have been loaded from a checkpoint."""

@@ -10,7 +10,7 @@ Rank 0 declares keys only when all their chunks are in place, so no push can com
 A worker that took the place of a lost one gives no values, even as rank 0. At its first push it enters the rounds: it
 declares its keys anew with the round after which it pushes. Each server answers with that round, or with a later one
 if that is complete already; from then on its rounds wait for the newcomer. So the question is repeated, with the latest
-of all answers, until the servers agree.
+of all answers, until the servers agree. `LocalSteps` enters earlier, at a round of its choice (`startup/catch_up`).
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import ConfigError, KeyNotInitializedError, PeerLostError
 from kvstore.machines.machine import server_address
 from kvstore.network.messages import Assign, AssignEntry, Declare
+from kvstore.network.messages.participation import Position
 from kvstore.network.wire import batched, frame_bytes
 from kvstore.terms import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
@@ -49,6 +50,8 @@ class Assigner:
         """`life` says how many processes had this rank before, and were lost."""
         self.entered = not life
         """Whether servers wait for the pushes of this worker."""
+        self.positions: list[Position | None] = []
+        """Where the training was, by the answers to the last declaration."""
         self._calls = calls
         self._rank = rank
         self._life = life
@@ -89,20 +92,26 @@ class Assigner:
         Keys that are pushed equally often are at the same round, or at two that follow each other: all go on with the
         later one, so that the newcomer and the others push them in the same steps.
         """
-        if self.entered:
-            return
-        agreed = False
+        if not self.entered:
+            self._enter([key for key in keys if not key.entered], keys)
+            self.entered = True
+
+    def enter_pushed(self, keys: Collection[DistKey]) -> None:
+        """`enter` the keys that the job has pushed. Until its first push, this worker may still create others."""
+        self._enter([key for key in keys if key.round and not key.entered], keys)
+
+    def _enter(self, keys: list[DistKey], all_keys: Collection[DistKey]) -> None:
+        agreed = not keys
         while not agreed:
             asked = [key.round for key in keys]
-            self._declare(list(keys), enters=True)
-            latest = max(key.round for key in keys)
+            self._declare(keys, enters=True)
+            latest = max(key.round for key in all_keys)
             for key in keys:
                 if key.round == latest - 1 and key.round:  # a key still at round 0 may never be pushed
                     key.round = latest
             agreed = asked == [key.round for key in keys]
         for key in keys:
             key.entered = True
-        self.entered = True
 
     def _give(self, values: Mapping[DistKey, Any], supplied: Supplied | None, tables: Mapping[RowKey, Any]) -> None:
         """Row-sparse keys are assigned zeros, and then get the values in `tables`."""
@@ -128,6 +137,7 @@ class Assigner:
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
         answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
+        self.positions = [declared.position for declared, _ in answers]
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
             key = by_name[entry.definition.key]
@@ -177,7 +187,9 @@ def assignments(
         yield Request(server, message, frames, size=sum(map(frame_bytes, frames)))
 
 
-def declarations(keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False) -> list[Request]:
+def declarations(
+    keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False, withdraws: bool = False
+) -> list[Request]:
     """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
     # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
     entries = [key.entry() if key.entered or enters else structs.replace(key.entry(), round=0) for key in keys]
@@ -185,7 +197,7 @@ def declarations(keys: Sequence[DistKey], life: int, *, defines: bool = False, e
     for start in range(0, len(keys), MAX_ENTRIES):
         message = Declare(
             sequence=0, rank=keys[0].rank, entries=entries[start : start + MAX_ENTRIES], timeout=UNTIL_DEADLINE,
-            life=life, defines=defines, enters=enters,
+            life=life, defines=defines, enters=enters, withdraws=withdraws,
         )  # fmt: skip
         requests += to_all_servers(keys[0].num_servers, message)
     return requests

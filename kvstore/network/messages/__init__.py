@@ -50,6 +50,7 @@ from kvstore.network.messages.membership import (
     Start,
     Waiting,
 )
+from kvstore.network.messages.participation import AnnouncePosition
 from kvstore.network.messages.replies import Ack, Again, AskStatus, Failed, ProcessStatus, Status
 from kvstore.network.messages.rows import ReadRows, WriteRows
 
@@ -65,7 +66,7 @@ PROTOCOL_VERSION = 10
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree
-    | Progress | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared
+    | Progress | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.network.messages.participation import Position
 from kvstore.network.messages.rows import RowQuery
 from kvstore.terms import (
     Bound,
@@ -54,9 +55,19 @@ class ChunkEntry(Entry, frozen=True):
     empty: bool = False
 
 
+class MissedEntry(Entry, frozen=True):
+    """An encoded difference of `size` bytes that a worker has missed."""
+
+    codec: str
+    meta: dict[str, Number | str]
+    size: Count
+
+
 class ValueEntry(Entry, frozen=True):
     """A chunk's value as it was asked for, encoded like a pushed one. Its `version` changes whenever the value does.
     `base`: the version to which the decoded payload is added; 0: it is the whole value.
+    `missed`: differences to add before that payload, which follows them in the frame.
+    `late`: the key's rounds do not wait for this worker any more.
     Without a payload if the worker holds that version, or if `digest` stands for it: the one asked with, or zeros."""
 
     asked: ChunkEntry
@@ -65,6 +76,8 @@ class ValueEntry(Entry, frozen=True):
     meta: dict[str, Number | str] = {}
     base: Count = 0
     digest: str = ""
+    missed: list[MissedEntry] = []
+    late: bool = False
 
 
 class KeyEntry(Entry, frozen=True):
@@ -136,21 +149,27 @@ class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
     """Tells a server how this worker sees keys; answered by Declared or Failed. `life`: see `Start`.
 
     With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
-    for that one, and are compared with it. With `enters`, a worker in the place of a lost one says that it pushes the
-    rounds after `round`.
+    for that one, and are compared with it. With `enters`, a worker that has joined, or was late, says that it pushes
+    the rounds after `round`. With `withdraws`, it says that it pushes none until then.
     """
 
     entries: list[KeyEntry]
     life: Count = 0
     defines: bool = False
     enters: bool = False
+    withdraws: bool = False
 
 
 class Declared(Tagged, frozen=True, kw_only=True, tag="declared"):
-    """The answer to `Declare`, with an entry for each of its keys."""
+    """The answer to `Declare`, with an entry for each of its keys.
+
+    `position`: the first that this server has not passed. `wait`: seconds within which the next round should complete.
+    """
 
     sequence: Count
     entries: list[DeclaredEntry]
+    position: Position | None = None
+    wait: Seconds = 0.0
 
 
 class SetOptimizer(PatientRequest, frozen=True, kw_only=True, tag="set_optimizer"):

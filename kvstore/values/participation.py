@@ -1,0 +1,46 @@
+"""How a training algorithm follows a job whose rounds may complete without this worker."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from kvstore.terms import Key
+
+
+class Entered(NamedTuple):
+    """The step at which a worker takes part again. `final`: all workers have the same weights there."""
+
+    step: int
+    final: bool
+
+
+class Participation:
+    """`KVStore.participation`. This base class is that of a store with one worker, which misses no round."""
+
+    @property
+    def job_step(self) -> int | None:
+        """The job's step when this worker last asked the servers, if they know it."""
+        return None
+
+    def announce(
+        self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None
+    ) -> None:
+        """Tell the servers that this worker is at `step`, and is about to push `starting`, which are among `keys`.
+
+        Their rounds complete without late workers after `deadline` seconds.
+        """
+
+    def is_behind(self, keys: Collection[Key]) -> bool:
+        """Return whether this worker has joined a running job, or a pull has shown that it was late."""
+        return False
+
+    def catch_up(self, outs: Mapping[Key, Any]) -> Entered | None:
+        """Pull the keys until they are up to date, and take part in their rounds from the start of the next one.
+
+        Returns None if no worker has taken a step yet.
+
+        Raises:
+            OperationTimeoutError: this worker joins a job with `max_workers`, and its link is too slow to catch up.
+        """
+        return None

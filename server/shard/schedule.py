@@ -1,0 +1,81 @@
+"""What one server knows of the schedule of `LocalSteps`: where training is, and which rounds are overdue. Pure.
+
+Workers announce each position before they push its rounds. A worker that is behind enters at one of these positions
+(`kvstore/distributed/startup/catch_up`).
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterator, Mapping
+
+from kvstore.network.messages.participation import AnnouncePosition, Position
+from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
+from kvstore.terms import Key
+
+KEPT_POSITIONS = 64
+"""A server that holds no chunk of the keys cannot tell which positions are past."""
+PATIENCE = 2.0
+"""A round is no longer expected after this many of the usual intervals: the workers evaluate, or have finished."""
+
+
+class Schedule:
+    """`deadline` is the time for which a round stays open, None for no limit."""
+
+    def __init__(self, stored: Mapping[Key, StoredKey]) -> None:
+        self.deadline: float | None = None
+        self._stored = stored
+        self._positions: deque[Position] = deque(maxlen=KEPT_POSITIONS)
+        self._announced_at: deque[float] = deque(maxlen=3)
+        self._open_since: dict[tuple[Key, int, int], float] = {}
+        """By key, chunk and round."""
+
+    @property
+    def latest(self) -> Position | None:
+        return self._positions[-1] if self._positions else None
+
+    def announce(self, message: AnnouncePosition, now: float) -> None:
+        position, latest = message.position, self.latest
+        self.deadline = message.deadline
+        if latest is not None and position.order <= latest.order:
+            return
+        if latest is not None and position.number == latest.number:
+            self._positions.pop()
+        else:
+            self._announced_at.append(now)
+        self._positions.append(position)
+        self.reached()
+        for stored in self._keys():
+            stored.keeps_history = True
+
+    def reached(self) -> Position | None:
+        """Return the first position that no chunk here has passed, and forget those before it."""
+        while len(self._positions) > 1 and self._is_passed(self._positions[0]):
+            self._positions.popleft()
+        return self._positions[0] if self._positions else None
+
+    def next_expected_in(self, now: float) -> float:
+        """Return for how many more seconds it makes sense to wait for another round."""
+        intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
+        return max(self._announced_at[-1] + PATIENCE * min(intervals) - now, 0.0) if intervals else 0.0
+
+    def overdue(self, now: float) -> Iterator[tuple[StoredKey, StoredChunk]]:
+        """Yield the chunks whose next round has had a push for `deadline` seconds. Call it at every tick."""
+        if self.deadline is None:
+            return
+        before, self._open_since = self._open_since, {}
+        for stored in self._keys():
+            for chunk in stored.chunks.values():
+                if (JOINT, chunk.round + 1) in chunk.open:
+                    place = stored.key, chunk.index, chunk.round + 1
+                    since = self._open_since[place] = before.get(place, now)
+                    if now - since >= self.deadline:
+                        yield stored, chunk
+
+    def _keys(self) -> list[StoredKey]:
+        return [self._stored[key] for key in (self.latest.keys if self.latest else ()) if key in self._stored]
+
+    def _is_passed(self, position: Position) -> bool:
+        rounds = position.by_key().items()
+        return any(self._stored[key].latest_round > number for key, number in rounds if key in self._stored)
