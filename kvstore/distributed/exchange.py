@@ -29,7 +29,9 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
+from weakref import WeakSet
 
 import numpy as np
 from msgspec import structs
@@ -40,6 +42,7 @@ from kvstore.compression.codecs.twobit import TwoBitParams
 from kvstore.compression.encoder import EncodedChunk, Prepared
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.registry import make_codec
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.key import Destination, DistKey, Receiver, listed
 from kvstore.distributed.operation import Operation, Part, Pull, Push
@@ -52,6 +55,7 @@ from kvstore.network.messages import PushEntry
 from kvstore.store import Keys
 from kvstore.terms import Failure, Key
 from kvstore.values.arrays import encoder_state, steps_on
+from kvstore.values.contribution import Contribution, LeftOut, PseudoGradient
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import mirrored
 from kvstore.values.machine_sum import MachineSum
@@ -83,7 +87,17 @@ class SumPush:
         return np.empty(0) if self.prepared is None else self.prepared.flat
 
 
-PreparedPush: TypeAlias = Prepared | RowPush | SumPush
+@dataclass(frozen=True)
+class WithheldPush:
+    """The push of a `Contribution` that is not finite: its chunks have `error` in place of a payload."""
+
+    error: NonFiniteError
+    round: int
+    parts: int
+    flat = np.empty(0)
+
+
+PreparedPush: TypeAlias = Prepared | RowPush | SumPush | WithheldPush
 
 
 def prepare_round(
@@ -95,6 +109,8 @@ def prepare_round(
         if key.void:  # drop the residual of a void round, whose gradient is often a thousand times too large
             key.encoder.forget_unsent()
             key.void = False
+    if (contribution := _note_contribution(dense, policy)) is not None and contribution.error is not None:
+        return [WithheldPush(contribution.error, key.round + 1, len(key.chunks)) for key, _ in gradients]
     params = {key: RAW if policy is None else policy.params_for(key.key, key.elements, key.dtype) for key in dense}
     sums = {key: arrays[0] for key, arrays in dense.items() if isinstance(arrays[0], MachineSum)}
     for key, value in sums.items():
@@ -118,6 +134,25 @@ def prepare_round(
         parts = prepared[key].parts if value.workers else len(key.chunks)
         pushes[key] = SumPush(value, prepared.get(key), key.round + 1, parts, params[key].momentum)
     return [RowPush(key, arrays[0]) if isinstance(key, RowKey) else pushes[key] for key, arrays in gradients]
+
+
+def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:
+    """Give the keys the contribution that their call is, if any. Servers cannot do without an accumulating push."""
+    values = (arrays[0] for arrays in dense.values())
+    contribution = next((value.contribution for value in values if isinstance(value, PseudoGradient)), None)
+    if contribution and policy and any(make_codec(params).accumulates for params in policy.all_params()):
+        contribution = None
+    for key in dense:
+        key.contribution = contribution
+    if contribution is not None:
+        contribution.on_discard = partial(_discard, WeakSet(dense), contribution.magnitude.norm)
+    return contribution
+
+
+def _discard(keys: Iterable[DistKey], norm: float) -> None:
+    for key in keys:
+        key.encoder.forget_unsent()
+        key.left_out = LeftOut(key.left_out.times + 1 if key.left_out else 1, key.rounds_in_all, norm)
 
 
 def _for_sum(params: Params, workers: int) -> Params:
@@ -179,6 +214,10 @@ def push_parts(
                         batch, batch_bytes = [], 0
                 batch += pull_parts(destinations[position : position + 1], priority) if destinations else ()
                 continue
+            if isinstance(prepared, WithheldPush):
+                batch += refusals([key], priority, prepared.error, withheld=True)
+                batch += pull_parts(destinations[position : position + 1], priority) if destinations else ()
+                continue
             workers = 1
             if isinstance(prepared, SumPush):
                 if prepared.prepared is None:
@@ -224,18 +263,19 @@ def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]
     return parts
 
 
-def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError) -> list[Push]:
+def refusals(keys: Iterable[DistKey], priority: int, error: KVStoreError, withheld: bool = False) -> list[Push]:
     """Return parts that tell the servers why the last counted round of `keys` is not pushed.
 
-    Servers ignore them for chunks that were pushed before.
+    Servers ignore them for chunks that were pushed before. If the push is `withheld`, the round may go on without it.
     """
     name, text, facts = to_wire(error)
     failure = Failure(name, text[:LONGEST_REASON], facts)
-    return [
-        Push(key.server(chunk), PushEntry(key.key, chunk, key.round, "none", failure=failure), b"", priority)
-        for key in keys
-        for chunk in key.chunks
-    ]
+    parts = []
+    for key in keys:
+        magnitude = key.contribution.magnitude if withheld and key.contribution else None
+        entry = partial(PushEntry, key.key, round=key.round, codec="none", failure=failure, magnitude=magnitude)
+        parts += [Push(key.server(chunk), entry(chunk), b"", priority) for chunk in key.chunks]
+    return parts
 
 
 def _empty_pushes(key: DistKey, push: SumPush, priority: int) -> list[Push]:
@@ -258,7 +298,7 @@ def _push(key: DistKey, chunk: EncodedChunk, priority: int, workers: int) -> Pus
     key.sent_as[chunk.codec] += chunk.nbytes
     entry = PushEntry(
         key=key.key, chunk=chunk.index, round=key.round, codec=chunk.codec, meta=dict(chunk.payload.meta),
-        whole=chunk.whole, workers=workers,
+        whole=chunk.whole, workers=workers, magnitude=key.contribution.magnitude if key.contribution else None,
     )  # fmt: skip
     return Push(
         server=key.server(chunk.index),
@@ -278,6 +318,7 @@ def _pull(destination: Destination, chunk: int, priority: int) -> Pull:
         priority=priority,
         receiver=destination.receiver,
         counters=key.counters,
+        contribution=key.contribution,
     )
 
 

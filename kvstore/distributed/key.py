@@ -24,6 +24,7 @@ from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key, OnStale
 from kvstore.values.arrays import Template, current, describe, flattened, like, memory_of, sum_in_order, write_into
 from kvstore.values.chunks import chunk_count, chunk_range
+from kvstore.values.contribution import Contribution, LeftOut
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType, NDArray
 
@@ -92,6 +93,9 @@ class DistKey:
     sync: bool = True
     average: bool = False
     extrapolated: bool = False
+    contribution: Contribution | None = None
+    """What its latest push was a part of."""
+    left_out: LeftOut | None = None
     counters: Counters = field(default_factory=Counters)
     sent_as: Counter[str] = field(default_factory=Counter)
     receiver: Receiver = field(default_factory=Receiver)

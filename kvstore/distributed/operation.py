@@ -18,6 +18,7 @@ from kvstore.machines.machine import Send, server_address
 from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame
+from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters
 
 Answer: TypeAlias = tuple[Any, Sequence[Frame]]
@@ -122,7 +123,7 @@ class Push:
 class Pull:
     """A chunk that is fetched from a server into `target`, a flat uint8 view of where it goes.
 
-    `receiver` and `counters` are those of the key.
+    `receiver`, `counters` and `contribution` are those of the key.
     """
 
     server: int
@@ -131,6 +132,7 @@ class Pull:
     priority: int = 0
     receiver: Receiver = field(default_factory=Receiver)
     counters: Counters = field(default_factory=Counters)
+    contribution: Contribution | None = None
     frames: Sequence[Frame] = ()
     """What is sent with the entry: the row numbers of a `RowQuery`."""
     operation: Operation = field(init=False)
@@ -157,6 +159,8 @@ class Pull:
         """
         self.counters.pulled_bytes += frame_bytes(frame)
         self.receiver.fill(value, frame, self.target)
+        if value.left_out and self.contribution is not None:
+            self.contribution.left_out = True
 
 
 @dataclass(eq=False, slots=True)

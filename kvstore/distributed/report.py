@@ -11,6 +11,7 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerMachine
 from kvstore.network.report import KeyGroup, Report
 from kvstore.terms import Role
+from kvstore.values.contribution import LeftOut
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.progress import Logged
@@ -59,7 +60,15 @@ class Reporter:
             only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
             logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,
+            left_out=_left_out(keys),
         )  # fmt: skip
+
+
+def _left_out(keys: Sequence[DistKey]) -> LeftOut | None:
+    if not (found := [key.left_out for key in keys if key.left_out]):
+        return None
+    latest = max(found, key=lambda left_out: left_out.round)
+    return LeftOut(max(left_out.times for left_out in found), latest.round, latest.norm)
 
 
 def _groups(keys: Sequence[DistKey]) -> list[KeyGroup]:

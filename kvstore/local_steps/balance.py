@@ -13,6 +13,7 @@ import time
 
 import numpy as np
 
+from kvstore.local_steps.riders import Rider
 from kvstore.values.dtypes import NDArray
 
 SPEEDS = "LocalSteps: speeds"
@@ -21,13 +22,15 @@ SPEED_SCALE = 1e6
 """Speeds are multiplied by this and sent as integers, which pass through any optimizer and compression unchanged."""
 
 
-class Balancer:
+class Balancer(Rider):
     """Sets one worker's steps per round. `speeds` has steps per 1e6 seconds by rank, or 0; each round writes them."""
 
     def __init__(self, sync_every: int, rank: int, workers: int) -> None:
         self.speeds: NDArray = np.zeros(workers, np.int64)
+        self.name, self.key, self.table = SPEEDS, SPEEDS, self.speeds
         self._sync_every, self._rank = sync_every, rank
         self._steps_per_round = sync_every
+        self._own_speed = 0
         self._timed_steps = 0
         self._timed_seconds = 0.0
         self._step_started = time.monotonic()
@@ -51,10 +54,17 @@ class Balancer:
         """Return this worker's contribution to `speeds`, and start a new measurement."""
         contribution = np.zeros_like(self.speeds)
         contribution[self._rank] = SPEED_SCALE * self._timed_steps / max(self._timed_seconds, 1e-6)
-        self._timed_steps, self._timed_seconds = 0, 0.0
+        self._own_speed, self._timed_steps, self._timed_seconds = contribution[self._rank], 0, 0.0
         return contribution
+
+    def before_round(self) -> NDArray:
+        return self.take_measurement()
+
+    def after_round(self) -> None:
+        self.rebalance()
 
     def rebalance(self) -> None:
         """Set this worker's steps per round from `speeds`, with immediate effect. No pull may be writing to them."""
-        relative = self.speeds[self._rank] / max(self.speeds.max(), 1)
+        own = self.speeds[self._rank] or self._own_speed  # 0 if the round has completed without this worker
+        relative = own / max(self.speeds.max(), own, 1)
         self._steps_per_round = max(round(relative * self._sync_every), 1) if relative else self._sync_every

@@ -33,6 +33,7 @@ from enum import Enum, auto
 from typing import Annotated, Any
 from weakref import WeakKeyDictionary
 
+import numpy as np
 from msgspec import Meta
 
 from kvstore.compression.policy import AUTO
@@ -41,7 +42,15 @@ from kvstore.local_steps.arrays import broadcast, checksum, flatten, validate, w
 from kvstore.local_steps.balance import SPEEDS, Balancer
 from kvstore.local_steps.fragment import Fragment, is_aborted, partition
 from kvstore.local_steps.outer import Merge, is_default, outer_optimizer
-from kvstore.local_steps.settings import aliased, check_equal_on_all_ranks, deadline_seconds, sync_interval
+from kvstore.local_steps.riders import Rider
+from kvstore.local_steps.settings import (
+    OUTLIER_FACTOR,
+    aliased,
+    check_equal_on_all_ranks,
+    check_outlier_factor,
+    deadline_seconds,
+    sync_interval,
+)
 from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.machines.interrupts import held
 from kvstore.optimizer.rules import Decay
@@ -97,6 +106,7 @@ class LocalSteps:
         fragments: int = 1,
         balance: bool = False,
         round_deadline: float | str | timedelta | None = None,
+        outlier_factor: float | None = OUTLIER_FACTOR,
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
@@ -119,6 +129,9 @@ class LocalSteps:
                 worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`.
             round_deadline: seconds, or a duration such as '2min'. That long after its first push, a round completes
                 without the late workers. They catch up and skip steps, so loop `while local.steps < total`.
+            outlier_factor: with three or more workers, a round leaves out a pseudo-gradient that is not finite, or
+                whose norm is this many times the median. That worker continues from the global weights, and its
+                `times_left_out` rises. None turns both checks off.
             every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:
@@ -139,9 +152,18 @@ class LocalSteps:
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
+        outlier_factor = check_outlier_factor(outlier_factor)
         schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
         deadline = deadline_seconds(round_deadline, compression_params)
-        check_equal_on_all_ranks(kv, outer, compression_params, list(named), round_deadline=deadline, **schedule)
+        check_equal_on_all_ranks(
+            kv,
+            outer,
+            compression_params,
+            list(named),
+            round_deadline=deadline,
+            outlier_factor=outlier_factor,
+            **schedule,
+        )
 
         self.kvstore = kv
         self.sync_every = self.every = every
@@ -155,7 +177,15 @@ class LocalSteps:
         self._balancer = Balancer(every, kv.rank, kv.num_workers) if balance else None
         if self._balancer is not None:
             kv.broadcast(SPEEDS, self._balancer.speeds, out=self._balancer.speeds)
-        self._fragments = partition(kv, broadcast(kv, named), fragments, every, self._balancer)
+        self._fragments = partition(kv, broadcast(kv, named), fragments, every, outlier_factor)
+        self._fragments[0].riders += [self._balancer] if self._balancer else []
+        self._rider_states: Mapping[str, Any] = {}
+        """Those of the last `load_state_dict`, for riders that are attached after it."""
+        self.times_left_out = 0
+        """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
+        inner optimizer."""
+        self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
+        """The end of the warning about that. A binding that repairs the state says so here."""
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
@@ -183,7 +213,8 @@ class LocalSteps:
         Raises:
             ParameterError, ArrayError: names, shapes or dtypes have changed. The call does not count as a step.
             ConfigError: a newer LocalSteps uses this store.
-            NonFiniteError: one rank's weights contain NaN or infinity. All ranks raise it in the same step.
+            NonFiniteError: a rank's weights contain NaN or infinity, and the round cannot do without it (see
+                `outlier_factor`). All ranks raise it in the same step.
             KVStoreError: a worker was lost or timed out.
 
         After the last two, no value has changed. Training may continue after them or after Ctrl-C, and the call counts
@@ -203,6 +234,8 @@ class LocalSteps:
             for fragment in self._fragments:
                 fragment.observe_first_step(weights)
         self.steps, self._phase = steps, _Phase.TRAINING
+        for fragment in self._fragments:
+            fragment.local_steps += 1
         self._synced = bool(starting) and not self.delay and len(self._fragments) == 1
         if self._balancer is not None:
             self._balancer.stop_timer()
@@ -256,6 +289,12 @@ class LocalSteps:
         """Whether the next call of `step` sends weights or writes them."""
         _, starting, ending = self._schedule()
         return bool(starting or ending) or self._behind
+
+    def attach(self, rider: Rider) -> None:
+        """Let a table travel with the rounds. Every rank must call it at the same point, before its first step."""
+        self.kvstore.broadcast(rider.key, np.zeros_like(rider.table), out=rider.table)
+        self._fragments[0].riders.append(rider)
+        rider.load_state(self._rider_states.get(rider.name))
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -314,6 +353,8 @@ class LocalSteps:
             state["sent"] |= sent
             state["loaded"] |= external_updates
             state["synced"] &= not aborted
+            if riders := fragment.rider_states(aborted):
+                state["riders"] = riders
         return state | {"checksum": checksum(self._global_weights().values())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -337,13 +378,16 @@ class LocalSteps:
         sent, external_updates = (state.get(part, {}) if store_matches else {} for part in ("sent", "loaded"))
         for fragment in self._fragments:
             fragment.load_state(sent, external_updates)
+        self._rider_states = state.get("riders", {})
+        for rider in self._fragments[0].riders:
+            rider.load_state(self._rider_states.get(rider.name))
 
     def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
         """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
         steps = self.steps + 1 if self._balancer is None else self._balancer.next_step(self.steps)
         starting, ending = [], []
         for fragment in self._fragments:
-            if not fragment.global_weights and fragment.balancer is None:
+            if not fragment.global_weights and not fragment.riders:
                 continue  # `rebind` has removed its arrays
             # With `balance`, a step may pass the count at which a round begins.
             rounds, age = divmod(steps - fragment.offset, self.sync_every)
@@ -375,7 +419,10 @@ class LocalSteps:
         except KVStoreError as error:
             self._synced &= not is_aborted(error)
             raise
-        arrays = write(arrays, (pair for fragment in fragments for pair in fragment.result(weights)))
+        if reason := next((fragment.left_out for fragment in fragments if fragment.left_out), None):
+            arrays = self._recover(arrays, reason)
+        else:
+            arrays = write(arrays, (pair for fragment in fragments for pair in fragment.result(weights)))
         for fragment in fragments:
             fragment.end_round()
         self._behind = self.kvstore.participation.is_behind(self._outs(fragments))
@@ -407,8 +454,10 @@ class LocalSteps:
             self._phase, self._synced = _Phase.TRAINING, ends_round or (entered is not None and entered.final)
             for fragment in self._fragments:
                 fragment.load_state({}, {})
+                for rider in fragment.riders:
+                    rider.after_round()
+                fragment.reset()
             if self._balancer is not None:
-                self._balancer.rebalance()
                 self._balancer.start_timer()
             if not joins:
                 log.warning(
@@ -420,10 +469,20 @@ class LocalSteps:
 
     @staticmethod
     def _outs(fragments: list[Fragment]) -> dict[Key, NDArray]:
-        outs = {key: array for fragment in fragments for key, array in fragment.global_weights.items()}
-        for balancer in filter(None, (fragment.balancer for fragment in fragments)):
-            outs[SPEEDS] = balancer.speeds
-        return outs
+        return {key: array for fragment in fragments for key, array in fragment.outs().items()}
+
+    def _recover(self, arrays: Mapping[Any, Any], reason: str) -> Mapping[Any, Any]:
+        """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
+        for fragment in self._fragments:
+            if fragment.pending is not None and fragment.pending.handle is not None:
+                fragment.wait()
+        arrays = write(arrays, (pair for fragment in self._fragments for pair in fragment.reset().items()))
+        self.times_left_out += 1
+        log.warning(
+            "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s",
+            self.kvstore.rank, self.steps, reason, self.recovery,
+        )  # fmt: skip
+        return arrays
 
     def _global_weights(self) -> dict[Key, NDArray]:
         return {key: array for fragment in self._fragments for key, array in fragment.global_weights.items()}

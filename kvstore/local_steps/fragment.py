@@ -6,23 +6,28 @@
    - The round was aborted on all ranks, for example by a NaN. It is discarded, so the next round sends its progress.
    - The wait failed on this rank, by a timeout or Ctrl-C. The push still counts, and the next `wait` pulls again.
 3. `result` yields the weights to continue from. The caller applies them, and calls `end_round`.
+
+A round may complete without this worker, if the servers find its pseudo-gradient faulty. `left_out` then says why, and
+the caller continues from `reset` instead of `result`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvstore.compression.copies import LazyDifference
+import numpy as np
+
 from kvstore.errors import KVStoreError, NonFiniteError
-from kvstore.local_steps.balance import SPEEDS, Balancer
 from kvstore.local_steps.external_updates import UpdateDetector, distance, warn_if_overridden
+from kvstore.local_steps.riders import Rider
 from kvstore.machines.handle import Handle
 from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.values.arrays import host_view
+from kvstore.values.contribution import MIN_WORKERS, Contribution, Magnitude, PseudoGradient, reason_for
 from kvstore.values.dtypes import NDArray
 
 
@@ -42,6 +47,10 @@ class Round:
     """How far the result may be from each external update, if rank 0 made the same one."""
     fallback: Round | None = None
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
+    contribution: Contribution | None = None
+    """What the servers judge it by, if they may leave it out."""
+    riders: Sequence[Rider] = ()
+    """Those that travel with it; none if it is from a checkpoint."""
 
     def join(self) -> KVStoreError | None:
         """Block until the exchange no longer writes the global weights. Return its error, if any."""
@@ -50,7 +59,12 @@ class Round:
                 self.handle.wait()
         except KVStoreError as error:
             return error
+        self.discard_if_left_out()
         return None
+
+    def discard_if_left_out(self) -> None:
+        if self.contribution is not None and self.contribution.left_out:
+            self.contribution.discard()
 
 
 def is_aborted(error: KVStoreError | None) -> bool:
@@ -59,22 +73,34 @@ def is_aborted(error: KVStoreError | None) -> bool:
 
 
 class Fragment:
-    """Its rounds begin at `offset` plus multiples of `sync_every`. With a `balancer`, they also carry the speeds."""
+    """Its rounds begin at `offset` plus multiples of `sync_every`. They also carry the tables of its `riders`."""
 
     def __init__(
-        self, kv: KVStore, global_weights: dict[Key, NDArray], offset: int, sync_every: int, balancer: Balancer | None
+        self,
+        kv: KVStore,
+        global_weights: dict[Key, NDArray],
+        offset: int,
+        sync_every: int,
+        outlier_factor: float | None,
     ) -> None:
         self.global_weights = global_weights
         """Only pulls may write these arrays: they may be the store's own copy."""
         self.offset = offset
-        self.balancer = balancer
+        self.riders: list[Rider] = []
+        self.local_steps = 0
+        """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
         self.pending: Round | None = None
         self.external_updates: dict[Key, NDArray] = {}
         """Values from `set_weights`, which the next round sends."""
         self._kv = kv
+        self._outlier_factor = outlier_factor if kv.num_workers >= MIN_WORKERS else None
         self._detector = UpdateDetector(sync_every)
         self._idle: set[Key] = set()
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
+
+    def outs(self) -> dict[Key, NDArray]:
+        """Return the arrays that a round pulls into: the global weights and the riders' tables."""
+        return self.global_weights | {rider.key: rider.table for rider in self.riders}
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
         norms = (distance(self._origin(key), host_view(weights[key], key)) for key in self.global_weights)
@@ -85,7 +111,7 @@ class Fragment:
         sent = {key: host_view(weights[key], key) for key in self.global_weights}
         if not borrow:
             sent = _copies(sent)
-        pseudo_gradients = {key: LazyDifference(self._origin(key), value) for key, value in sent.items()}
+        pseudo_gradients = {key: PseudoGradient(self._origin(key), value) for key, value in sent.items()}
         norms = {key: gradient.norm for key, gradient in pseudo_gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps)
 
@@ -98,6 +124,9 @@ class Fragment:
         else:
             self.pending.fallback = self.pending.handle = None
         self.pending = round = Round(sent, borrow, external_updates=updates, fallback=self.pending)
+        round.contribution, round.riders, self.local_steps = self._contribution(sent, norms), tuple(self.riders), 0
+        for gradient in pseudo_gradients.values():
+            gradient.contribution = round.contribution
         is_leader = self._kv.rank == self._kv.workers[0]
         if not is_leader:
             round.tolerances = {
@@ -113,19 +142,38 @@ class Fragment:
         assert round is not None
         handle, round.handle = round.handle, None
         if handle is None:  # an earlier wait failed, or the round is from a checkpoint
-            handle = self._kv.pull_async(list(self.global_weights), out=list(self.global_weights.values()))
+            pulled = self.outs() if round.riders else self.global_weights
+            handle = self._kv.pull_async(list(pulled), out=list(pulled.values()))
         try:
             handle.wait()
         except KVStoreError as error:
             if is_aborted(error):
                 self.pending, self.external_updates = round.fallback, round.external_updates | self.external_updates
+                self.local_steps += round.contribution.magnitude.steps if round.contribution else 0
+                for rider in round.riders:
+                    rider.after_abort()
             if isinstance(error, NonFiniteError):
                 raise _non_finite_weights(error) from None
             raise
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates, round.tolerances = {}, {}
-        if self.balancer is not None:
-            self.balancer.rebalance()
+        round.discard_if_left_out()
+        for rider in round.riders:
+            rider.after_round()
+        round.riders = ()
+
+    @property
+    def left_out(self) -> str | None:
+        """After `wait`: why the servers left this worker out of the pending round, or None."""
+        contribution = None if self.pending is None else self.pending.contribution
+        return reason_for(contribution.magnitude.norm) if contribution and contribution.left_out else None
+
+    def reset(self) -> dict[Key, NDArray]:
+        """Discard the worker's progress, and return the weights to continue from. No round may be in flight."""
+        self.pending, self.local_steps = None, 0
+        for rider in self.riders:
+            rider.after_reset()
+        return self.global_weights | self.external_updates
 
     def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
         """Yield the new global weights plus the worker's progress since its push. A newer external update wins."""
@@ -167,6 +215,11 @@ class Fragment:
             round = round.fallback
         return {} if round is None else round.sent, updates
 
+    def rider_states(self, aborted: bool) -> dict[str, Any]:
+        """Return the riders' states as `wait` will leave them, by name. No round may be in flight."""
+        arrived = self.pending.riders if self.pending is not None and not aborted else ()
+        return {rider.name: state for rider in self.riders if (state := rider.state(rider in arrived)) is not None}
+
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
         """Take this fragment's part of the results of `state`."""
         own_sent = self._select(sent)
@@ -180,10 +233,19 @@ class Fragment:
         sent = {} if self.pending is None else self.pending.sent
         return self.external_updates.get(key, sent.get(key, self.global_weights[key]))
 
+    def _contribution(self, sent: Mapping[Key, NDArray], norms: Mapping[Key, float]) -> Contribution | None:
+        if self._outlier_factor is None:
+            return None
+        contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, self._outlier_factor))
+        if (key := next((key for key, norm in norms.items() if not math.isfinite(norm)), None)) is not None:
+            count = int(np.count_nonzero(~np.isfinite(sent[key])))
+            text = f"key {key!r}, rank {self._kv.rank}: the pseudo-gradient is NaN or infinite"
+            contribution.error = NonFiniteError(text, key=key, rank=self._kv.rank, count=count)
+        return contribution
+
     def _exchange(self, pseudo_gradients: Mapping[Key, Any], external_updates: Mapping[Key, NDArray]) -> Handle:
-        pushed, pulled = dict(pseudo_gradients), dict(self.global_weights)
-        if self.balancer is not None:
-            pushed[SPEEDS], pulled[SPEEDS] = self.balancer.take_measurement(), self.balancer.speeds
+        pushed = {**pseudo_gradients, **{rider.key: rider.before_round() for rider in self.riders}}
+        pulled = self.outs()
         try:
             if external_updates:
                 self._kv.set_value(list(external_updates), list(external_updates.values()), reset_optimizer=True)
@@ -195,13 +257,12 @@ class Fragment:
 
 
 def partition(
-    kv: KVStore, global_weights: Mapping[Key, NDArray], count: int, sync_every: int, balancer: Balancer | None
+    kv: KVStore, global_weights: Mapping[Key, NDArray], count: int, sync_every: int, outlier_factor: float | None
 ) -> list[Fragment]:
-    """Assign the keys round-robin to `count` fragments with evenly staggered rounds. The first gets the balancer."""
+    """Assign the keys round-robin to `count` fragments with evenly staggered rounds."""
     items = list(global_weights.items())
     return [
-        Fragment(kv, dict(items[i::count]), i * sync_every // count, sync_every, None if i else balancer)
-        for i in range(count)
+        Fragment(kv, dict(items[i::count]), i * sync_every // count, sync_every, outlier_factor) for i in range(count)
     ]
 
 

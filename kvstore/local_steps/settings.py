@@ -18,6 +18,15 @@ from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.units import SECONDS
 
+OUTLIER_FACTOR = 30.0
+"""Healthy workers' norms differ far less; `scripts/accuracy/pseudo_gradient_norms.py` measures them."""
+
+
+def check_outlier_factor(value: object) -> float | None:
+    """Return the argument of this name. Raises ParameterError."""
+    factor: float | None = convert_value(value, Annotated[float, Meta(gt=1)] | None, "outlier_factor", "LocalSteps")
+    return factor
+
 
 def sync_interval(sync_every: int | None, every: int | None) -> int:
     """Return the number of steps between rounds, given by either name. Raises ParameterError."""

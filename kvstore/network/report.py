@@ -6,6 +6,7 @@ The counters run from when the process joined, so the next report makes up for o
 from __future__ import annotations
 
 from kvstore.terms import Count, Entry
+from kvstore.values.contribution import LeftOut
 
 
 class KeyGroup(Entry, frozen=True):
@@ -31,7 +32,8 @@ class Report(Entry, frozen=True):
     was in flight for `push_seconds`, which may overlap both. `sent` has the pushed bytes by codec; `raw_bytes` and
     `raw_pulled_bytes` are what pushes and pulls would take uncompressed. `only_zeros`: its recent gradients were all
     zero. `logged`: by name, the mean of what the user logged since the previous report. Only the lowest live rank
-    reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite.
+    reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
+    local steps in which it was faulty.
     """
 
     seconds: float = 0.0
@@ -48,6 +50,7 @@ class Report(Entry, frozen=True):
     groups: list[KeyGroup] = []
     staleness: list[tuple[Count, Count]] = []
     non_finite: dict[str, Count] = {}
+    left_out: LeftOut | None = None
 
     @property
     def sent_bytes(self) -> int:

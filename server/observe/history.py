@@ -12,6 +12,7 @@ from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
 from kvstore.server.observe.shares import Spent, holding_back, spent
 from kvstore.terms import Role
+from kvstore.values.contribution import LeftOut
 
 WINDOW = 30.0
 """Current figures are means over this many seconds, or over `ROUNDS` rounds if those take longer."""
@@ -20,7 +21,7 @@ LATE = 5.0
 """A push is late after this many seconds, or after `ROUNDS` rounds if those take longer."""
 SILENT = 10.0
 """Seconds without a sign of life after which a worker is called late."""
-OUT = ("lost", "left")
+OUT = ("lost", "left", "vacant")
 """States of workers that are not there any more."""
 BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 """Seconds that rounds may take, for their histogram."""
@@ -198,7 +199,15 @@ class History:
         return (last.sent_bytes - first.sent_bytes) / seconds, (last.pulled_bytes - first.pulled_bytes) / seconds
 
     def alerts(self) -> list[str]:
-        """Describe the logged values, such as a loss, that are or were NaN or infinite."""
+        """Describe the logged values, such as a loss, that are or were NaN or infinite, and the faulty workers."""
+        return self.non_finite_values() + [left_out.describe(rank) for rank, left_out in self.left_out.items()]
+
+    @property
+    def left_out(self) -> dict[int, LeftOut]:
+        """By rank, the workers that were left out of rounds."""
+        return {rank: report.left_out for rank, report in sorted(self.reports.items()) if report.left_out}
+
+    def non_finite_values(self) -> list[str]:
         alerts = []
         for name in sorted({name for report in self.reports.values() for name in report.non_finite}):
             ranks = sorted(rank for rank, report in self.reports.items() if name in report.non_finite)
@@ -220,7 +229,7 @@ class History:
             rank, report = worker.rank, worker.report
             if worker.state == "lost":
                 remarks[rank] = f"lost; last heartbeat {worker.age:.0f} s ago"
-            elif worker.state in ("left", "joining"):
+            elif worker.state in ("left", "vacant", "joining"):
                 remarks.pop(rank, None)
             elif worker.age > SILENT:
                 remarks[rank] = f"no heartbeat for {worker.age:.0f} s"

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 
 from kvstore import __version__
 from kvstore.network.report import Report
-from kvstore.server.observe.history import BUCKETS, SILENT, History
+from kvstore.server.observe.history import BUCKETS, OUT, SILENT, History
 
 STALE = (0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512)
 """Ages of asynchronous pushes, in updates, for their histogram."""
@@ -53,7 +53,7 @@ def _of_workers(history: History) -> Iterator[Metric]:
             states["dead"] += 1
         elif worker.state == "joining":
             states["joining"] += 1
-        elif worker.state != "left":
+        elif worker.state not in OUT:
             states["late" if worker.age > SILENT else "live"] += 1
     yield _gauge("gradkv_workers", "Workers by state", "state", states)
     waited = {rank: report.wait_seconds for rank, report in history.reports.items()}

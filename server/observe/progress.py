@@ -32,12 +32,21 @@ class Progress:
         self._pause = FIRST
         self._named: set[int] = set()
         self._alerted: set[str] = set()
+        self._left_out: dict[int, int] = {}
 
     def lines(self, history: History) -> list[str]:
-        """Return what to say now. The first NaN under each logged name is announced immediately."""
+        """Return what to say now. The first NaN under each logged name is announced immediately.
+
+        So is a faulty worker, again whenever the number of its faulty rounds has doubled.
+        """
         names = {name for report in history.reports.values() for name in report.non_finite}
-        alerts = [] if names <= self._alerted else [f"warning: {plain(text)}" for text in history.alerts()]
+        alerts = [] if names <= self._alerted else [f"warning: {plain(text)}" for text in history.non_finite_values()]
         self._alerted |= names
+        faulty = history.left_out
+        counts = {rank: left_out.times.bit_length() for rank, left_out in faulty.items()}
+        news = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
+        alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in news]
+        self._left_out = counts
         return alerts + self._periodic(history)
 
     def _periodic(self, history: History) -> list[str]:

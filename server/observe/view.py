@@ -40,7 +40,7 @@ class View(msgspec.Struct, frozen=True):
 
     `pace` is in rounds a minute. `lost` is the share of their time that workers spend on communication, including
     encoding, and `waiting` the share in which they wait for stragglers; both are None while unknown. `alerts` describes
-    logged values that are not finite.
+    logged values that are not finite, and faulty workers.
 
     `expected` is the number of workers that the job should have. `codecs` begins with the one that sent the most bytes.
     `groups` has figures for groups of keys, which one worker reports for all.
@@ -73,6 +73,7 @@ def view_of(history: History) -> View:
             shares.get(worker.rank), *history.bytes_per_second(worker.rank),
         )
         for worker in sorted(history.workers, key=lambda worker: worker.rank)
+        if worker.state != "vacant"
     ]  # fmt: skip
     reports = history.reports.values()
     codecs: Counter[str] = Counter()
@@ -82,7 +83,8 @@ def view_of(history: History) -> View:
         job=status.job, seconds=history.now - history.began, round=history.round, pace=history.pace,
         lost=fmean(share.encoding + share.wire for share in shares.values()) if shares else None,
         waiting=fmean(share.waiting for share in shares.values()) if shares else None, alerts=history.alerts(),
-        expected=status.num_workers, workers=workers, remarks=history.remarks(),
+        expected=status.num_workers - sum(worker.state == "vacant" for worker in history.workers),
+        workers=workers, remarks=history.remarks(),
         servers=sum(process.role is Role.SERVER for process in status.processes),
         pushed=Traffic(sum(report.sent_bytes for report in reports), sum(report.raw_bytes for report in reports)),
         pulled=Traffic(

@@ -20,6 +20,7 @@ import numpy.typing as npt
 from kvstore.compression.codec import Codec, Context, Opened, Payload
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.errors import KVStoreError
+from kvstore.server.shard.screen import Screen
 from kvstore.values.dtypes import accumulator
 
 Array: TypeAlias = npt.NDArray[Any]
@@ -52,6 +53,7 @@ class Aggregate:
         whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
+        screen: the magnitudes of the pushes, if they carry any.
         total: what the round came to, once it is complete: a sum, or why it is void.
     """
 
@@ -63,6 +65,7 @@ class Aggregate:
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
+        self.screen: Screen | None = None
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
@@ -74,7 +77,7 @@ class Aggregate:
         """The sum is memory of our own, which may be written."""
         self._next = 0
         """The first rank whose push is not in the sum."""
-        self._sent_indices: list[Array] = []
+        self._sent_indices: dict[int, Array] = {}
         """Those of each push that counts for only some elements."""
 
     @property
@@ -97,11 +100,13 @@ class Aggregate:
         opened = codec.open(payload, context)
         self._held[context.rank] = Encoded(codec, payload, context, opened)
         if (indices := codec.sent_indices(opened)) is not None:
-            self._sent_indices.append(indices)
+            self._sent_indices[context.rank] = indices
         self.ranks.add(push.context.rank)
         ready: list[Encoded] = []
         for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
             if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:
+                break
+            if self.screen is not None and not self.screen.is_safe(rank):
                 break
             ready.append(held)
         if len(ready) >= TOGETHER or isinstance(codec, NoneCodec):
@@ -114,6 +119,16 @@ class Aggregate:
         self.ranks.add(rank)
         self._empty.add(rank)
         self.missing_gradients += 1
+
+    def leave_out(self, ranks: frozenset[int]) -> None:
+        """Do without the pushes of these ranks, which must not be in the sum yet."""
+        self.ranks -= ranks
+        self.absent |= ranks
+        for rank in ranks:
+            self._held.pop(rank, None)
+            self._sent_indices.pop(rank, None)
+        if self.whole_key is not None:
+            self.whole_key.leave_out(ranks)
 
     def join(self, whole_key: Aggregate, span: slice, rank: int) -> None:
         """The push of `rank` is among those of the whole key, of which this chunk is the part `span`."""
@@ -142,7 +157,7 @@ class Aggregate:
         if not self._sent_indices:
             return len(self.ranks)
         assert self._sum is not None
-        counts = np.bincount(np.concatenate(self._sent_indices), minlength=self._sum.size)
+        counts = np.bincount(np.concatenate([*self._sent_indices.values()]), minlength=self._sum.size)
         counts += len(self.ranks) - len(self._sent_indices)
         return np.maximum(counts, 1, out=counts)
 

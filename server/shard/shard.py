@@ -304,6 +304,8 @@ class Shard:
         else:
             answers = [chunk.by_digest(entry) or value_for(chunk, entry)]
         late = self.workers.is_late(rank, stored.key)
+        if rank in chunk.left_out.get(entry.round, ()):
+            answers = [(structs.replace(value, left_out=True), frame) for value, frame in answers]
         for value, frame in answers:
             # A worker that is catching up asks for the same differences again if its connection breaks.
             chunk.history.note(rank, entry.held if value.missed else value.version)

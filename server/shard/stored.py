@@ -66,6 +66,8 @@ class StoredChunk:
     done: Counter[int] = field(default_factory=Counter)
     open: dict[tuple[int, int], Aggregate] = field(default_factory=dict)
     failures: dict[tuple[int, int], KVStoreError] = field(default_factory=dict)
+    left_out: dict[int, frozenset[int]] = field(default_factory=dict)
+    """By round, the ranks whose push was faulty."""
     increments: dict[int, Array] = field(default_factory=dict)
     seen: dict[int, int] = field(default_factory=dict)
     base: int = 0

@@ -30,6 +30,7 @@ The other cases are variations of this:
 - Some codecs encode whole keys. Such a push stands for one of every chunk.
 - One worker may push the sum of its machine. The others of that machine then push nothing but their presence.
 - With `min_workers` a round may be complete without some workers. `Workers.awaited` says whose pushes it needs.
+- Pseudo-gradients carry their magnitude. A round does without those that `Screen` finds faulty.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ from kvstore.optimizer.spec import Optimizer
 from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, NewArray
 from kvstore.server.shard.publish import publish
 from kvstore.server.shard.rows.chunk import RowChunk, RowRound
+from kvstore.server.shard.screen import Screen
 from kvstore.server.shard.staleness import Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.workers import Workers
@@ -101,7 +103,7 @@ class Updates:
         finally:
             if refused is not None:
                 for part in list(stored.chunks.values()) if entry.whole else [chunk]:
-                    self.refuse(stored, part, rank, entry.round, refused)
+                    self.refuse(stored, part, rank, entry.round, refused, _is_non_finite(entry))
 
     def _take(self, stored: StoredKey, chunk: StoredChunk, rank: int, entry: PushEntry, frame: Frame) -> None:
         if not 0 <= rank < self.workers.count:
@@ -144,24 +146,33 @@ class Updates:
         )  # fmt: skip
         push = Encoded(codec, Payload(frame, entry.meta), context)
         with nullcontext() if self._timer is None else self._timer(SUM, entry.key, entry.round):
-            self._keep(stored, chunks, push, entry.workers)
+            self._keep(stored, chunks, push, entry)
             stored.count_push(codec, push.payload, context)
             for part in chunks:
                 self._advance(stored, part, stored.whose(rank))
 
-    def _keep(self, stored: StoredKey, chunks: list[StoredChunk], push: Encoded, workers: int) -> None:
+    def _keep(self, stored: StoredKey, chunks: list[StoredChunk], push: Encoded, entry: PushEntry) -> None:
         """Add the push to the round of each of these chunks; nothing has changed when this raises."""
         rank = push.context.rank
         rounds = [self._open_round(stored, chunk, rank, push.context.round) for chunk in chunks]
+        if entry.magnitude is not None and stored.sync:
+            for open_round in rounds:
+                self._screen(open_round).add(rank, entry.magnitude)
         if len(chunks) == 1:
             rounds[0].add(push)
         else:
             whole_key = rounds[0].whole_key or Aggregate(stored.dtype)
+            whole_key.screen = rounds[0].screen
             whole_key.add(push)
             for chunk, open_round in zip(chunks, rounds, strict=True):
                 open_round.join(whole_key, chunk.span, rank)
         for open_round in rounds:
-            open_round.missing_gradients -= workers - 1
+            open_round.missing_gradients -= entry.workers - 1
+
+    def _screen(self, open_round: Aggregate) -> Screen:
+        if open_round.screen is None:
+            open_round.screen = Screen(self.workers.count)
+        return open_round.screen
 
     def _open_round(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int) -> Aggregate:
         round_id = stored.whose(rank), number
@@ -173,10 +184,20 @@ class Updates:
             )
         return chunk.open[round_id]
 
-    def refuse(self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int, error: KVStoreError) -> None:
-        """That push of `rank` is void, for this reason, and so is its round; ignored if the push is there already."""
+    def refuse(
+        self, stored: StoredKey, chunk: StoredChunk, rank: int, number: int, error: KVStoreError, screened: bool = False
+    ) -> None:
+        """That push of `rank` is void, for this reason; ignored if the push is there already.
+
+        Its round is void too, unless it is `screened`: a non-finite pseudo-gradient, which the round may do without.
+        """
         if 0 <= rank < self.workers.count and self._expects(stored, [chunk], rank, number):
-            self._open_round(stored, chunk, rank, number).refused[rank] = error
+            open_round = self._open_round(stored, chunk, rank, number)
+            if screened and stored.sync:
+                self._screen(open_round).add_non_finite(rank, error)
+                open_round.absent |= {rank}
+            else:
+                open_round.refused[rank] = error
             self._advance(stored, chunk, stored.whose(rank))
 
     def _expects(self, stored: StoredKey, chunks: list[StoredChunk], rank: int, number: int) -> bool:
@@ -315,9 +336,9 @@ class Updates:
         if open_round.total is not None:
             return open_round.total
         open_round.increments = chunk.increments.pop(whose, None)
-        if open_round.error is not None:
+        if (error := open_round.error or _leave_out_faulty(chunk, open_round, number)) is not None:
             open_round.accumulate()
-            open_round.total = open_round.error
+            open_round.total = error
         elif open_round.missing_gradients:
             pushes = len(open_round.ranks)
             open_round.total = KVStoreError(
@@ -382,6 +403,22 @@ class Updates:
         for part in chunks:
             part.step += 1
         return None
+
+
+def _is_non_finite(entry: PushEntry) -> bool:
+    return entry.magnitude is not None and not entry.magnitude.finite
+
+
+def _leave_out_faulty(chunk: StoredChunk, complete: Aggregate, number: int) -> KVStoreError | None:
+    """Take the faulty pushes out of a round, or return why it cannot do without them."""
+    if complete.screen is None:
+        return None
+    if (error := complete.screen.error) is None and (faulty := complete.screen.faulty()):
+        complete.leave_out(faulty)
+        chunk.left_out[number] = faulty
+        for oldest in sorted(chunk.left_out)[:-KEPT_FAILURES]:
+            del chunk.left_out[oldest]
+    return error
 
 
 def _optimizer_failed(stored: StoredKey, error: Exception) -> ServerError:

@@ -19,7 +19,7 @@ from kvstore.server.launch.output import name
 from kvstore.terms import Role
 
 T = TypeVar("T")
-GONE = ("left", "lost")
+GONE = ("left", "lost", "vacant")
 """States of a process that answers no more."""
 
 

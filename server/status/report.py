@@ -42,6 +42,9 @@ def print_status(job: JobStatus, *, keys: bool) -> None:
         to.print("\n".join(_gossip_summary(job.scheduler.gossip)))
         return
     to.print(_processes(job.scheduler))
+    for process in sorted(job.scheduler.processes, key=lambda process: process.rank):
+        if process.report and process.report.left_out:
+            to.print(f"warning: {process.report.left_out.describe(process.rank)}")
     if not job.servers:
         return
     to.print("")

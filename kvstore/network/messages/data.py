@@ -19,13 +19,15 @@ from kvstore.terms import (
     Tagged,
     WorkerRequest,
 )
+from kvstore.values.contribution import Magnitude
 
 
 class PushEntry(Entry, frozen=True):
     """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
     `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
     `failure`: why there is no payload: the round is void, unless an earlier message brought this push.
-    `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload."""
+    `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
+    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` may not void the round."""
 
     key: Key
     chunk: Count
@@ -35,6 +37,7 @@ class PushEntry(Entry, frozen=True):
     whole: bool = False
     failure: Failure | None = None
     workers: Count = 1
+    magnitude: Magnitude | None = None
 
 
 class ChunkEntry(Entry, frozen=True):
@@ -65,6 +68,7 @@ class MissedEntry(Entry, frozen=True):
 
 class ValueEntry(Entry, frozen=True):
     """A chunk's value as it was asked for, encoded like a pushed one. Its `version` changes whenever the value does.
+    `left_out`: the worker's push of the round that it asked for was faulty, and did not count.
     `base`: the version to which the decoded payload is added; 0: it is the whole value.
     `missed`: differences to add before that payload, which follows them in the frame.
     `late`: the key's rounds do not wait for this worker any more.
@@ -78,6 +82,7 @@ class ValueEntry(Entry, frozen=True):
     digest: str = ""
     missed: list[MissedEntry] = []
     late: bool = False
+    left_out: bool = False
 
 
 class KeyEntry(Entry, frozen=True):
