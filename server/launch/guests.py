@@ -23,6 +23,7 @@ from kvstore.machines.member import silence_limit
 from kvstore.network.addresses import join_tcp, split_tcp
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
+from kvstore.server.launch.checkpoint_files import WINDOW, files_to_resume, read_piece
 from kvstore.server.launch.plan import Plan
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.scheduler.process import State
@@ -68,6 +69,8 @@ class Guests:
         """`dead_after`: see `silence_limit`. `machine`: the launcher's, whose workers have its first local ranks."""
         self.interrupted: set[int] = set()
         """The ranks whose guests were stopped by a signal, and have not been replaced."""
+        self.files: list[tuple[str, int]] = []
+        """The files that a remote worker 0 resumes from, until the job has started."""
         self._news: list[str] = []
         self._departed: list[int] = []
         self._machine = machine
@@ -105,6 +108,8 @@ class Guests:
     def open(self, plan: Plan) -> None:
         """A job starts, perhaps again. Guests keep their ranks, except those of the launcher's own workers."""
         self._plan, self._closed = plan, set(range(plan.workers - plan.elsewhere))
+        resume = plan.env.get(ENVIRONMENT["resume"])
+        self.files = files_to_resume(resume) if resume and 0 not in self._closed else []
         for guest in self.by_node.values():
             if guest.rank in self._closed:
                 guest.rank = None
@@ -136,7 +141,7 @@ class Guests:
         resume = plan.env.get(ENVIRONMENT["resume"], "")
         guest.orders = Orders(
             run=next(self._runs), rank=guest.rank if guest.rank < plan.workers else None, resume=resume, text=text,
-            folder=plan.snapshots if guest.rank == 0 and (plan.restarts or resume) else "", local_rank=guest.local_rank,
+            files=self.files if guest.rank == 0 else [], local_rank=guest.local_rank,
         )  # fmt: skip
 
     def dismiss(self, guest: Guest, vacant: bool) -> None:
@@ -242,6 +247,8 @@ class Reception:
                     message, _ = self._wire.decode(frames)
                     if isinstance(message, Attend) and (guest := self.guests.hear(node, message)):
                         ends.append((guest, message))
+                    if isinstance(message, Attend) and message.pieces:
+                        self._send_pieces(node, message)
                 self._tell(node)
         return ends
 
@@ -263,6 +270,21 @@ class Reception:
 
     def close(self) -> None:
         self._transport.close()
+
+    def _send_pieces(self, node: str, message: Attend) -> None:
+        guest = self.guests.by_node.get(node)
+        if guest is None or guest.orders.run != message.run:
+            return
+        for piece in message.pieces[:WINDOW]:
+            try:
+                data = read_piece(guest.orders.files, piece)
+            except (IndexError, OSError) as error:
+                guest.rank, guest.orders = (
+                    None,
+                    Orders(code=1, text=f"the launcher cannot read its checkpoint: {error}"),
+                )
+                return
+            self._transport.send(node, self._wire.encode(structs.replace(guest.orders, piece=piece), [data]))
 
     def _tell(self, node: str) -> None:
         if guest := self.guests.by_node.get(node):

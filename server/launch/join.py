@@ -7,7 +7,6 @@ import subprocess
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
 
 import click
 
@@ -16,11 +15,13 @@ from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
 from kvstore.machines.member import silence_limit
+from kvstore.machines.transfer import Transfer, TransferDisplay
 from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.launch.address import is_private, join_address
+from kvstore.server.launch.checkpoint_files import Download, are_here
 from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.guests import LAUNCHER_ROUTE, round_trip_text
 from kvstore.server.launch.plan import Plan, new_job
@@ -65,6 +66,8 @@ class _Join:
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
         self.orders = Orders()
         self.child: subprocess.Popen[bytes] | None = None
+        self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
+        self.display = TransferDisplay(self.config.progress)
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
         self.heard = self.attended = time.monotonic()
@@ -79,8 +82,7 @@ class _Join:
             is_due = time.monotonic() >= self.attended + (SILENT if self.told else TICK)
             if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
                 self._attend()
-            answers = [self.wire.decode(frames)[0] for _, frames in self.transport.receive(TICK)]
-            if answers and isinstance(answers[-1], Orders):
+            if answers := self._receive():
                 self._note_answer()
                 self._follow(answers[-1])
                 self.heard = time.monotonic()
@@ -115,8 +117,20 @@ class _Join:
             run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
             round_trip=self.transport.link(LAUNCHER).round_trip, interrupted=self.interrupted,
             rank=self.config.worker_id, local_rank=self.config.local_rank,
+            pieces=self.download.take_requests(self.attended) if self.download and not self.interrupted else [],
         )  # fmt: skip
         self.transport.send(LAUNCHER, self.wire.encode(message))
+
+    def _receive(self) -> list[Orders]:
+        """Wait briefly for the launcher's answers, and store the pieces of a checkpoint that come with them."""
+        answers = []
+        for _, frames in self.transport.receive(TICK):
+            answer, data = self.wire.decode(frames)
+            if isinstance(answer, Orders):
+                answers.append(answer)
+                if self.download and data and answer.piece is not None and answer.run == self.orders.run:
+                    self.download.add(answer.piece, data[0], time.monotonic())
+        return answers
 
     def _follow(self, orders: Orders) -> None:
         before, self.orders = self.orders, orders
@@ -126,8 +140,25 @@ class _Join:
             _say(orders.text)
         if orders.run != before.run:
             self._end_worker(0.0)  # it has no job any more
-            if orders.run and not orders.signal and orders.code is None:
-                self._start_worker(orders)
+        if not orders.run or orders.signal or orders.code is not None:
+            return
+        if orders.run == before.run:
+            if self.download and self.child is None:
+                self._follow_download(self.download)
+        elif orders.files and not are_here(orders.resume, orders.files):
+            _say(f"downloading the job's checkpoint, {sum(size for _, size in orders.files) / 1e6:.1f} MB")
+            self.child, self.download = (
+                None,
+                Download(orders.resume, orders.files, self.config.dead_after, time.monotonic()),
+            )
+        else:
+            self._start_worker(orders, orders.resume)
+
+    def _follow_download(self, download: Download) -> None:
+        transfer = Transfer("downloading the checkpoint", download.started, download.share)
+        self.display.show(transfer if download.share < 1 else None, "worker 0", time.monotonic())
+        if download.share == 1:
+            self._start_worker(self.orders, download.resume)
 
     def _note_answer(self) -> None:
         if self.told or not self.has_answered:
@@ -200,21 +231,15 @@ class _Join:
         """The job must hear of it first: a script that closes its store on a signal would seem to have finished."""
         deadline = time.monotonic() + DEPARTURE
         while time.monotonic() < deadline:
-            answers = [self.wire.decode(frames)[0] for _, frames in self.transport.receive(TICK)]
-            if any(isinstance(answer, Orders) and answer.code is not None for answer in answers):
+            if any(answer.code is not None for answer in self._receive()):
                 return
 
     def _signal(self, number: int) -> None:
         if self.child is not None and self._runs:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
-    def _start_worker(self, orders: Orders) -> None:
-        if orders.folder and not Path(orders.folder).is_dir():
-            raise ConfigError(
-                f"this process would be worker 0, which reads the checkpoints, but {orders.folder} is not on this "
-                "machine: share that directory, or lower --remote-workers so that the launcher runs a worker itself"
-            )
-        variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=orders.resume)
+    def _start_worker(self, orders: Orders, resume: str) -> None:
+        variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(orders.local_rank), guard.GUEST_MARK: self.mark}
         _say(
             "starting an additional worker"
@@ -237,6 +262,9 @@ class _Join:
         if self.guard is not None:
             self.guard.dismiss()
             self.guard = None
+        if self.download is not None:
+            self.download.remove()
+            self.download = None
 
 
 def _say(text: str) -> None:

@@ -39,9 +39,8 @@ _FOR_SUPERVISOR = (
 )
 """Options that are settings of `Config`, for all processes and for the supervisor. Each wins over its variable."""
 NO_CHECKPOINTS = (
-    "this job has no checkpoints, because worker 0 would have to read them and all workers are remote. Failed workers "
-    "are replaced, except under DistributedOptimizer; a failed server ends the job. For checkpoints, run a worker "
-    "here, or give a --checkpoint-dir that the machines share"
+    "this job has no checkpoints, because all workers are remote and it has no --checkpoint-dir. Failed workers are "
+    "replaced, except under DistributedOptimizer; a failed server ends the job"
 )
 
 
@@ -91,7 +90,7 @@ def launch(options: Mapping[str, Any]) -> int:
         _say(text)
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
     if plan.restarts and not (plan.snapshots or plan.gossip):
-        if here:
+        if here or plan.is_elastic:  # otherwise the model may be on remote workers only
             return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
     code = run(plan)
@@ -160,7 +159,7 @@ def _check_checkpoint_options(options: Mapping[str, Any], config: Config) -> Non
             f"--{given[0].replace('_', '-')} is for jobs with servers, which write the checkpoints: in a gossip job "
             "each worker has the whole model and saves it itself"
         )
-    temporary = config.max_restarts and config.remote_workers < config.num_workers
+    temporary = config.max_restarts and (config.remote_workers < config.num_workers or config.max_workers)
     writes = config.snapshot_dir or temporary or (config.resume and not Path(config.resume).is_file())
     if given not in ([], ["resume"]) and not writes:
         raise ConfigError(f"--checkpoint-every {config.snapshot_every} needs a --checkpoint-dir")

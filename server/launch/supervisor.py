@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
 SLOTS_EVERY = 1.0
-"""Seconds between two looks at the slots of an elastic job."""
+"""Seconds between two looks at the ranks, while a job is elastic or its worker 0 may need a checkpoint."""
 ANSWER = 3.0
 """Seconds that the scheduler has to say whether a worker had left; longer than it takes to end."""
 HANDOVER = 0.5
@@ -337,7 +337,7 @@ class _Launch:
         if self.reception:
             reports = self.reception.receive()
             self._act(map(Say, self.reception.guests.take_news()))
-            if self.plan.is_elastic:
+            if self.plan.is_elastic or self.reception.guests.files:
                 self._follow_slots(self.reception.guests, now)
             for guest, told in reports:
                 self._ended_elsewhere(self.reception.guests, guest, told, now)
@@ -347,9 +347,13 @@ class _Launch:
         self._act(self.supervision.tick(now))
 
     def _follow_slots(self, guests: Guests, now: float) -> None:
-        """Keep the guests and the scheduler of an elastic job informed of each other."""
+        """Keep the guests and the scheduler informed of each other."""
         if now >= self.slots_due and self.supervision.takes_workers:
-            guests.follow_slots(self._states(), [process.rank for process in self.supervision.workers])
+            states = self._states()
+            if self.job_started:
+                guests.files = []
+            if self.plan.is_elastic:
+                guests.follow_slots(states, [process.rank for process in self.supervision.workers])
             self.slots_due = time.monotonic() + SLOTS_EVERY
         for rank in guests.take_departed():
             self._act(self.supervision.left_elsewhere(rank))

@@ -9,6 +9,7 @@ from kvstore.server.launch.guests import NO_PLACE, Guests
 from kvstore.server.launch.plan import Plan
 
 PLAN = Plan(command=("true",), workers=3, servers=1, elsewhere=2, restarts=1, env={"KVSTORE_CHECKPOINT_DIR": "saved"})
+ELASTIC = replace(PLAN, initial=1)
 
 
 def arrived(nodes: str, plan: Plan = PLAN) -> Guests:
@@ -58,8 +59,22 @@ def test_a_gossip_job_takes_any_number() -> None:
     assert [(order.run, order.rank) for order in orders(guests)] == [(1, 1), (2, 2), (3, None), (4, None)]
 
 
-def test_rank_0_alone_has_to_see_the_snapshots() -> None:
-    assert [order.folder for order in orders(arrived("ab", replace(PLAN, elsewhere=3)))] == ["saved", ""]
+def test_slot_of_a_finished_or_local_worker_is_given_away_only_when_the_job_has_freed_it() -> None:
+    guests = arrived("abc", ELASTIC)
+    guests.dismiss(guests.by_node["a"], vacant=False)
+    for states, local, rank in (({0: "lost", 1: "left"}, [0], None), ({0: "lost", 1: "left"}, [], 0)):
+        guests.follow_slots(states, local)
+        guests.hear("c", Attend())
+        assert guests.by_node["c"].rank == rank
+    guests.follow_slots({1: "vacant"}, [])
+    guests.hear("d", Attend())
+    assert guests.by_node["d"].rank == 1
+
+
+def test_end_of_an_elastic_job_stops_only_the_workers_that_have_not_finished() -> None:
+    guests = arrived("abc", ELASTIC)
+    guests.turn_away({1: "left", 2: "vacant"})
+    assert [(order.run, order.code) for order in orders(guests)] == [(1, None), (0, 0), (0, 0)]
 
 
 def test_a_place_that_is_not_vacant_is_given_away_only_when_the_job_starts_again() -> None:

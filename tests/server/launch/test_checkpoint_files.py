@@ -1,0 +1,37 @@
+"""How a remote worker 0 gets the checkpoint that the job resumes from."""
+
+from __future__ import annotations
+
+import shutil
+
+import numpy as np
+import pytest
+
+from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, resume_text, resumed, write_part
+from kvstore.server.launch import checkpoint_files
+from kvstore.server.launch.checkpoint_files import Download, are_here, files_to_resume, read_piece
+from kvstore.values.state import VALUE
+
+
+def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordered(tmp_path, rng, monkeypatch):
+    monkeypatch.setattr(checkpoint_files, "PIECE", 100)
+    value, checkpoint = rng.random(4000, np.float32), PeriodicCheckpoint(tmp_path / "saved", 7, "0123abcd", 2)
+    checkpoint.folder.mkdir()
+    for part, half in enumerate(np.split(value, 2)):
+        write_part(checkpoint, part, [HeldChunk("w", value.shape, part * 2000, 7, {VALUE: half})], {}, {"epoch": 3})
+    resume = resume_text(checkpoint)
+    files = files_to_resume(resume)
+    assert are_here(resume, files)
+    with pytest.raises(IndexError):
+        read_piece(files, 1000)
+    download = Download(resume, files, patience=2.0, now=0.0)
+    for now in range(100):
+        for piece in reversed(download.take_requests(now)):
+            if rng.random() < 0.7:
+                download.add(piece, read_piece(files, piece), now)
+    shutil.rmtree(checkpoint.folder)
+    copy, user_state = resumed(download.resume)
+    assert (download.share, user_state, are_here(resume, files)) == (1, {"epoch": 3}, False)
+    np.testing.assert_array_equal(copy.read().arrays["w"][VALUE], value)
+    download.remove()
+    assert not copy.folder.exists()
