@@ -224,7 +224,7 @@ def peak_scratch_bytes(device, matrices):
 
     ddp = torch.nn.parallel.DistributedDataParallel(Weights([(128, 128)] * matrices, device, torch.float32))
     ddp.register_comm_hook(None, watched)
-    with mock.patch.object(pretend, "_alias", tracking), mock.patch.object(batch, "SLAB", 2**15):
+    with mock.patch.object(pretend, "_alias", tracking), mock.patch.object(batch, "SLAB", 2**14):
         ddp([torch.randn(128, 128).to(device)] * matrices).backward()
     return peak[0]
 
@@ -232,7 +232,7 @@ def peak_scratch_bytes(device, matrices):
 def check_scratch_memory(device):
     for layout in (nullcontext, on_two_machines):
         with layout(), device_only("nccl"):
-            small, large = (peak_scratch_bytes(device, matrices) for matrices in (5, 15))
+            small, large = (peak_scratch_bytes(device, matrices) for matrices in (4, 16))
         assert 0 < large < 1.25 * small, (small, large)
 
 
@@ -276,7 +276,7 @@ def test_looking_up_batches_is_linear_in_the_model(monkeypatch):
             return super().__hash__()
 
     def hashes_in_a_step(buckets):
-        plan, batches = Plan(reducer.parse_policy(AUTO).default, 4), Batches()
+        plan, batches = Plan(reducer.parse_policy(AUTO).default, 2), Batches()
         gradients = [Names().gradient(Name(number), (64, 64), torch.ones(1)) for number in range(buckets)]
         batches.get(plan.next_round(gradients), "cpu")
         for _ in range(3):
