@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from os import PathLike
@@ -31,6 +32,7 @@ from kvstore.distributed.report import Reporter
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
 from kvstore.distributed.settings import JobSettings
+from kvstore.distributed.slots import SlotsWarning
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.startup.catch_up import DistParticipation
@@ -82,6 +84,7 @@ class DistStore(KVStore):
         self._thread = WorkerThread(config)
         self._thread.start()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
+        self._slots_warning = SlotsWarning(self._member)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._deliveries = Deliveries()
@@ -130,6 +133,8 @@ class DistStore(KVStore):
 
     @property
     def num_workers(self) -> int:
+        if self._config.max_workers:
+            self._slots_warning.note_read(sys._getframe(1).f_globals.get("__name__", ""))
         return self._config.num_workers
 
     @property

@@ -40,7 +40,8 @@ class Job:
         """Start the scheduler, the servers and the stores. Whatever of it fails, `close` ends the rest."""
         found = self.serve(workers, servers, settings)
         self.config = read_config({}, **found)
-        configs = [read_config({}, worker_id=rank, **found) for rank in range(workers)]
+        ranks = range(self.config.initial_workers or workers)
+        configs = [read_config({}, worker_id=rank, **found) for rank in ranks]
         with ThreadPoolExecutor(workers) as pool:
             joining = [pool.submit(DistStore, store, config, average) for config in configs]
         self.stores = [future.result() for future in joining if future.exception() is None]

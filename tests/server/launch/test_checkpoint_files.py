@@ -13,7 +13,8 @@ from kvstore.server.launch.checkpoint_files import Download, are_here, files_to_
 from kvstore.values.state import VALUE
 
 
-def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordered(tmp_path, rng, monkeypatch):
+def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordered(tmp_path, monkeypatch):
+    rng = np.random.default_rng(0)
     monkeypatch.setattr(checkpoint_files, "PIECE", 100)
     value, checkpoint = rng.random(4000, np.float32), PeriodicCheckpoint(tmp_path / "saved", 7, "0123abcd", 2)
     checkpoint.folder.mkdir()
