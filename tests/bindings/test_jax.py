@@ -129,5 +129,5 @@ def test_without_a_jax_that_works(installed: str | None, monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "jax", fake)
     monkeypatch.delitem(sys.modules, MODULE, raising=False)
     text = f"needs JAX 0.4.30 or later, not {installed}" if installed else "needs JAX"
-    with pytest.raises(ImportError, match=rf"{text}.*pip install '.\[jax\]'"):
+    with pytest.raises(ImportError, match=rf"{text}.*pip install --upgrade jax optax"):
         __import__(MODULE)

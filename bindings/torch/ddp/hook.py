@@ -16,6 +16,7 @@ from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.state import Saved
+from kvstore.bindings.torch.muon import MuonWatcher
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
@@ -96,6 +97,7 @@ class CodecHook:
         self._reducer: Reducer | None = None
         self._jobs: list[futures.Future[None]] = []
         self._wait_seconds = 0.0
+        self._muon_watcher: MuonWatcher | None = None
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
 
@@ -173,11 +175,15 @@ class CodecHook:
         reducer.connect_by(lambda: channel)
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer, self._loaded = reducer, Saved(self._loaded.codec)
+        if channel.rank == 0:
+            self._muon_watcher = MuonWatcher(self._compression_params)
         return reducer
 
     def _finish_step(self, device: torch.device) -> None:
         """Called for the last bucket, when backward has computed all gradients."""
         jobs, self._jobs = self._jobs, []
+        if self._muon_watcher is not None:
+            self._muon_watcher.backward_ended()
         if torch._C._current_graph_task_id() != -1:  # under `join`, a rank without data calls hooks outside backward
             # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
             torch.autograd.Variable._execution_engine.queue_callback(partial(self._check, jobs, device))

@@ -14,6 +14,7 @@ import torch
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.exchange import GradientExchange, Timing
+from kvstore.bindings.torch.muon import warn_if_muon
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
 from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors, refused
@@ -72,6 +73,8 @@ class Stepping:
             store, "DistributedOptimizer", compression, hierarchical=hierarchical, detect_edits=detect_edits,
             exclude=f"leaves {len(parameters.tensors)} parameters to average" if excludes else None,
         )  # fmt: skip
+        if store.rank == 0:
+            warn_if_muon(optimizer, compression_params)
         self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
         sparse.define(parameters, parameters.tensors)
         self.keys.broadcast(parameters.tensors, parameters.sparse)

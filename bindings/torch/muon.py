@@ -1,0 +1,46 @@
+"""Warns when Muon gets gradients of two bits per element.
+
+Muon orthogonalizes its update, which amplifies the weak directions of a gradient, where quantization noise dominates.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.store import Compression
+from kvstore.compression.registry import codec_fields
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+log = logging.getLogger("kvstore")
+
+
+def warn_if_muon(optimizer: torch.optim.Optimizer, compression: Compression | None) -> bool:
+    """Return whether it warned. A user who has set `bits` is not warned."""
+    fields = {} if compression is None else codec_fields(compression)
+    if fields.get("type") != "auto" or "bits" in fields or "muon" not in type(optimizer).__name__.lower():
+        return False
+    log.warning(
+        "%s amplifies the noise of two-bit gradients, which can raise the loss by a percent or more. Use the "
+        "compression {'type': 'auto', 'bits': 3}, or set 'bits': 2 to keep it without this warning",
+        type(optimizer).__name__,
+    )
+    return True
+
+
+class MuonWatcher:
+    """Checks the optimizers of the first training step, for a DDP hook, which is not given any."""
+
+    def __init__(self, compression: Compression) -> None:
+        self._compression = compression
+        self._stepped = self._warned = False
+        self._handle = register_optimizer_step_pre_hook(self._check)
+
+    def backward_ended(self) -> None:
+        if self._stepped:
+            self._handle.remove()
+
+    def _check(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self._stepped = True
+        self._warned = self._warned or warn_if_muon(optimizer, self._compression)
