@@ -1,7 +1,9 @@
 """Serializes torch state as safetensors: tensors, and everything else as JSON. Nothing is pickled.
 
-State may nest dicts, lists, tuples, sets and Counters of tensors, NumPy arrays, dtypes, devices, bytes, strings,
-numbers and None. Subclasses, such as OrderedDict or torch.Size, come back as their base class.
+State may hold NumPy arrays and the types that `torch.load(weights_only=True)` accepts: containers, numbers, strings,
+bytes, dtypes, devices, and dense, sparse and quantized tensors. A tensor subclass with `__tensor_flatten__` is saved as
+its inner tensors, and an instance of a class in `torch.serialization.get_safe_globals()` as its attributes. Other
+subclasses of these types come back as their base class.
 
 In the JSON, a dict whose only key is a tag stands for another type. State gets the lowest version that has its tags.
 """
@@ -9,9 +11,11 @@ In the JSON, a dict whose only key is a tag stands for another type. State gets 
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -21,6 +25,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load
 
 import torch
+from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
+from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
 from kvstore.bindings.torch.parameters import (
     as_stored,
     has_elements,
@@ -31,9 +37,13 @@ from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
-FORMAT, FORMAT_3 = "gradkv torch optimizer 2", "gradkv torch optimizer 3"
+FORMAT, FORMAT_3, FORMAT_4 = (f"gradkv torch optimizer {version}" for version in (2, 3, 4))
 _TAGS = {FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
 _TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
+_TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
+    "tensor subclass", "tensor parts", "tensor shard", "safe object", "enum member", "ordered items", "torch.Size",
+    "torch.layout", "torch.qscheme", "bytearray", "complex",
+}  # fmt: skip
 _STORED_NAMES = {"NamedTensors": "Tensors", "StateDictWrapper": "Plain"}
 """Serialized state records its class's name. These classes keep the names that existing files have."""
 
@@ -95,7 +105,7 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
         for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
             if before != now:  # torch would load it, and fail only at the next step
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
-        state = _Decoder(tensors, _TAGS[metadata["format"]], _sharded_by_shape(stateful)).decode(plain)
+        state = _Decoder(tensors, _TAGS[metadata["format"]], stateful).decode(plain)
         stateful.load_state_dict(state if kind == "optimizer" else state["state"])
         for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):
             group.update(settings)
@@ -128,43 +138,70 @@ class _Encoder:
 
     def encode(self, value: Any, place: str) -> Any:
         match value.item() if isinstance(value, np.generic) else value:
+            case Enum() if name_of(type(value)) in safe_classes():
+                return self._tagged("enum member", self.encode([name_of(type(value)), value.value], place))
             case bool() | int() | float() | str() | None as plain:
                 return plain
             case torch.Tensor():
                 return self._tensor(value, place)
             case list():
                 return [self.encode(item, f"{place}/{index}") for index, item in enumerate(value)]
+            case torch.Size():
+                return self._tagged("torch.Size", list(value))
             case tuple():
                 return {"tuple": self.encode(list(value), place)}
             case Counter() if all(type(key) is type(count) is int and count == 1 for key, count in value.items()):
                 return {"counted": list(value.elements())}  # the milestones of MultiStepLR
             case Counter():
                 return self._tagged("counter", self.encode(dict(value), place))
-            case dict() if _fits_json(value, place):
+            case dict() if _fits_json(value, place) and not _keeps_order(value, place):
                 return {str(key): self.encode(item, f"{place}/{key}") for key, item in value.items()}
             case dict():
                 pairs = [[self.encode(key, place), self.encode(item, f"{place}/{key}")] for key, item in value.items()]
-                return self._tagged("items", pairs)
+                return self._tagged("ordered items" if _keeps_order(value, place) else "items", pairs)
             case set():
                 return self._tagged("set", self.encode(list(value), place))
-            case bytes():
-                return self._tagged("bytes", self._add(np.frombuffer(value, np.uint8), place))
+            case bytes() | bytearray():
+                tag = "bytes" if isinstance(value, bytes) else "bytearray"
+                return self._tagged(tag, self._add(np.frombuffer(value, np.uint8), place))
+            case complex() as number:
+                return self._tagged("complex", [number.real, number.imag])
             case np.ndarray():
                 return self._tagged("array", self._add(value, place))
             case torch.dtype():
                 return self._tagged("dtype", str(value).removeprefix("torch."))
             case torch.device():
                 return self._tagged("device", str(value))
+            case torch.layout() | torch.qscheme():
+                return self._tagged(f"torch.{type(value).__name__}", str(value).removeprefix("torch."))
+        return self._object(value, place)
+
+    def _object(self, value: Any, place: str) -> dict[str, Any]:
+        name = name_of(type(value))
+        if name not in safe_classes():
+            raise _unsupported(value, place)
+        match value.__reduce_ex__(2):
+            case (creator, (kind, *arguments), state, None, None) if creator.__name__ == "__newobj__":
+                return self._tagged("safe object", self.encode([name_of(kind), False, arguments, state], place))
+            case (kind, arguments, *state) if kind is type(value) and len(state) <= 1:
+                return self._tagged("safe object", self.encode([name, True, list(arguments), *state], place))
         raise _unsupported(value, place)
 
     def _tagged(self, tag: str, content: Any) -> dict[str, Any]:
-        self.format = FORMAT_3
+        self.format = max(self.format, FORMAT_3 if tag in _TAGS[FORMAT_3] else FORMAT_4)
         return {tag: content}
 
-    def _tensor(self, tensor: torch.Tensor, place: str) -> dict[str, Any]:
+    def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
         sharded = is_sharded(tensor)
-        if hasattr(local := tensor._local_tensor if sharded else tensor, "__tensor_flatten__"):  # a wrapper subclass
-            raise _unsupported(local, place)
+        if sharded and is_traceable(tensor._local_tensor):
+            return self._tagged("tensor shard", [self._tensor(tensor._local_tensor, place), tensor.shape])
+        if not sharded and is_traceable(tensor):
+            names, context = tensor.__tensor_flatten__()
+            inner = {name: getattr(tensor, name) for name in names}
+            parts = [name_of(type(tensor)), inner, context, tensor.shape, tensor.stride()]
+            return self._tagged("tensor subclass", self.encode(parts, place))
+        if not sharded and (pieces := take_apart(tensor.detach())):
+            return self._tagged("tensor parts", self.encode(pieces, place))
         stored = as_stored(tensor if sharded or not has_elements(tensor) else tensor.resolve_conj().contiguous())
         name = self._add(stored, place)
         if stored.dtype == tensor.dtype and not sharded:
@@ -183,24 +220,33 @@ class _Encoder:
 def _unsupported(value: Any, place: str) -> CheckpointError:
     return CheckpointError(
         f"the state contains a {type(value).__name__} at {place}, which cannot be saved: let state_dict return plain "
-        "tensors, numbers and strings"
+        "tensors, numbers and strings, or pass the class to torch.serialization.add_safe_globals"
     )
+
+
+def _keeps_order(state: dict[Any, Any], place: str) -> bool:
+    """Whether it comes back as an OrderedDict. The outermost dict does not, so a module's state needs no version 4."""
+    return isinstance(state, OrderedDict) and place not in ("", "/state")
 
 
 def _fits_json(state: dict[Any, Any], place: str) -> bool:
     """Whether a JSON object reads back as this dict: decimal keys become ints, and some names have a meaning."""
-    if (len(state) == 1 and state.keys() <= _TAGS[FORMAT_3]) or (not place and state.keys() & {"name", "shapes"}):
+    if (len(state) == 1 and state.keys() <= _TAGS[FORMAT_4]) or (not place and state.keys() & {"name", "shapes"}):
         return False
     return all(not key.isdecimal() if isinstance(key, str) else type(key) is int and key >= 0 for key in state)
 
 
 @dataclass
 class _Decoder:
-    """Reverses `_Encoder`. `tags` are those of the file's version."""
+    """Reverses `_Encoder`. `tags` are those of the file's version, and `receiver` will load the state."""
 
     tensors: Mapping[str, torch.Tensor]
     tags: frozenset[str]
-    sharded: Mapping[Any, Any]
+    receiver: Any
+
+    @cached_property
+    def _sharded(self) -> dict[Any, torch.Tensor]:
+        return _sharded_by_shape(self.receiver)
 
     def decode(self, value: Any) -> Any:
         if isinstance(value, list):
@@ -217,30 +263,59 @@ class _Decoder:
                 return self.tensors[content]
             case "stored tensor":
                 name, dtype, shape = content
-                return _original(self.tensors[name], _dtype(dtype), shape, self.sharded)
+                stored, dtype = self.tensors[name], _constant(dtype, torch.dtype)
+                tensor = torch.view_as_complex(stored) if dtype.is_complex else stored.view(dtype)
+                return tensor if shape is False else _as_shard(tensor, shape, self._sharded)
+            case "tensor shard":
+                return _as_shard(self.decode(content[0]), content[1], self._sharded)
+            case "tensor parts":
+                return rebuild(*self.decode(content))
+            case "tensor subclass":
+                name, *parts = self.decode(content)
+                return find_class(name, self.receiver).__tensor_unflatten__(*parts)
+            case "enum member":
+                name, value = self.decode(content)
+                return find_class(name, self.receiver)(value)
+            case "safe object":
+                name, *parts = self.decode(content)
+                return _instance(find_class(name, self.receiver), *parts)
             case "bytes":
                 return self.tensors[content].numpy().tobytes()
+            case "bytearray":
+                return bytearray(self.tensors[content].numpy())
+            case "complex":
+                return complex(*content)
             case "array":
                 return host_view(self.tensors[content], content).copy()
-            case "dtype":
-                return _dtype(content)
+            case "dtype" | "torch.layout" | "torch.qscheme":
+                return _constant(content, getattr(torch, tag.removeprefix("torch.")))
             case "device":
                 return torch.device(content)
         containers = {"counted": Counter, "counter": Counter, "tuple": tuple, "items": dict, "set": set}
+        containers |= {"ordered items": OrderedDict, "torch.Size": torch.Size}
         return containers[tag](self.decode(content))
 
 
-def _dtype(name: str) -> torch.dtype:
-    if not isinstance(dtype := vars(torch).get(name), torch.dtype):
-        raise ValueError(f"PyTorch {torch.__version__} has no dtype {name!r}")
-    return dtype
+def _constant(name: str, kind: type) -> Any:
+    if not isinstance(constant := vars(torch).get(name), kind):
+        raise ValueError(f"PyTorch {torch.__version__} has no {kind.__name__} {name!r}")
+    return constant
 
 
-def _original(stored: torch.Tensor, dtype: torch.dtype, shape: Any, sharded: Mapping[Any, Any]) -> torch.Tensor:
-    """Undo `as_stored`. `shape` is that of the whole DTensor of which this is a shard, or else False."""
-    tensor = torch.view_as_complex(stored) if dtype.is_complex else stored.view(dtype)
-    if shape is False:
-        return tensor
+def _instance(kind: Any, calls_init: bool, arguments: list[Any], state: Any = None) -> Any:
+    """Create an object from the result of its `__reduce_ex__`. `state` may be a pair of attributes and slots."""
+    instance = kind(*arguments) if calls_init else kind.__new__(kind, *arguments)
+    if state is not None and hasattr(instance, "__setstate__"):
+        instance.__setstate__(state)
+        return instance
+    for attributes in filter(None, state if isinstance(state, tuple) else [state]):
+        for name, value in attributes.items():
+            object.__setattr__(instance, name, value)
+    return instance
+
+
+def _as_shard(tensor: torch.Tensor, shape: Any, sharded: Mapping[Any, Any]) -> torch.Tensor:
+    """Return a DTensor of this shape, placed like a parameter, whose local shard is `tensor`."""
     if (like := sharded.get((tuple(shape), tuple(tensor.shape)))) is None:
         raise ValueError(f"no parameter of shape {tuple(shape)} has a shard of shape {tuple(tensor.shape)} here")
     tensor = tensor.to(like.device)

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 import json
-from collections import Counter
+import sys
+from collections import Counter, OrderedDict
+from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +16,8 @@ import pytest
 from kvstore.errors import CheckpointError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize  # noqa: E402
@@ -26,13 +32,21 @@ VERSION_3 = {
     "counts": Counter({"a": 2, "b": -1}),
     "others": [{4}, np.arange(6, dtype=np.uint32).reshape(2, 3), torch.bfloat16, torch.device("cuda", 1)],
 }
+MATRIX = torch.tensor([[0.0, 1.5], [2.0, 0.0]])
+VERSION_4 = {
+    "plain": [torch.Size([2, 3]), OrderedDict(b=1, a=ONE), bytearray(b"ab"), 1 - 2j, {"complex": 1}],
+    "constants": [torch.sparse_csr, torch.per_channel_affine],
+    "tensors": [MATRIX.to_sparse(), torch.empty(2, 3, dtype=torch.int8, device="meta")],
+}
 DTYPES = sorted(
     {dtype for name, dtype in vars(torch).items() if isinstance(dtype, torch.dtype) and not name.startswith("q")},
     key=str,
 )
 
 
-@pytest.mark.parametrize(("state", "version"), [(VERSION_2, 2), (VERSION_3, 3), ({"a/b": ONE, "a": {"b": TWO}}, 2)])
+@pytest.mark.parametrize(
+    ("state", "version"), [(VERSION_2, 2), (VERSION_3, 3), (VERSION_4, 4), ({"a/b": ONE, "a": {"b": TWO}}, 2)]
+)
 def test_state_comes_back_from_the_lowest_version_that_holds_it(state, version):
     data = serialize(state).tobytes()
     assert repr(deserialize(data)) == repr(state)
@@ -40,7 +54,10 @@ def test_state_comes_back_from_the_lowest_version_that_holds_it(state, version):
     assert header["__metadata__"]["format"] == f"gradkv torch optimizer {version}"
 
 
-def test_files_of_both_versions_open():
+def test_files_of_all_versions_open():
+    with torch.serialization.safe_globals([TwoTensor, Fraction]):
+        loaded = deserialize((GOLDEN / "state4.safetensors").read_bytes())
+    assert repr(loaded) == repr(VERSION_4 | {"classes": [TwoTensor(ONE, TWO), Fraction(1, 3)]})
     assert repr(deserialize((GOLDEN / "state3.safetensors").read_bytes())) == repr(VERSION_3)
     expected = VERSION_2 | {"later tag": {"items": [[1, 2]]}}
     assert repr(deserialize((GOLDEN / "state2.safetensors").read_bytes())) == repr(expected)
@@ -57,10 +74,55 @@ def test_tensors_of_every_dtype_come_back(dtype):
     assert deserialize(serialize(flat)).view(torch.uint8).tolist() == raw.tolist()
 
 
-def test_other_values_are_refused():
-    from torch.testing._internal.two_tensor import TwoTensor
+@pytest.mark.filterwarnings("ignore::UserWarning", "ignore::DeprecationWarning")
+def test_sparse_quantized_and_nested_tensors_come_back():
+    for tensor in (
+        torch.sparse_coo_tensor([[1, 1]], ONE, (3,)),
+        MATRIX.to_sparse_csr(),
+        MATRIX.to_sparse_csc(),
+        MATRIX.to_sparse_bsr((1, 2)),
+        torch.quantize_per_tensor(MATRIX, 0.5, 3, torch.quint8),
+        torch.quantize_per_channel(MATRIX, torch.tensor([0.5, 0.25]), torch.tensor([0, 1]), 1, torch.qint8),
+        torch.nested.nested_tensor([ONE, TWO[:1]]),
+    ):
+        assert repr(deserialize(serialize(tensor))) == repr(tensor)
 
-    for value in (object(), TwoTensor(ONE, TWO), ONE.to_sparse(), np.array(["text"]), ONE.to("meta")):
+
+class Rounding(enum.Enum):
+    NEAREST = 1
+
+
+@dataclasses.dataclass(frozen=True)
+class Recipe:
+    rounding: Rounding
+    scale: torch.Tensor
+
+
+def test_instances_of_safe_classes_come_back():
+    state = [Recipe(Rounding.NEAREST, ONE), TwoTensor(TwoTensor(ONE, TWO), TwoTensor(TWO, ONE))]
+    with torch.serialization.safe_globals([Recipe, Rounding, TwoTensor]):
+        assert repr(deserialize(serialize(state))) == repr(state)
+
+
+def test_a_tensor_subclass_is_found_in_the_receiver():
+    saved = torch.nn.Module()
+    saved.register_buffer("pair", TwoTensor(ONE, TWO))
+    receiver = torch.nn.Module()
+    receiver.register_buffer("pair", TwoTensor(torch.zeros(2), torch.zeros(2)))
+    deserialize_into(receiver, serialize(saved), "the file")
+    assert repr(receiver.pair) == repr(saved.pair)
+
+
+def test_a_class_is_never_imported_by_its_name_in_a_file(monkeypatch):
+    data = serialize(TwoTensor(ONE, TWO))
+    monkeypatch.delitem(sys.modules, TwoTensor.__module__)
+    with pytest.raises(CheckpointError, match=r"two_tensor\.TwoTensor: pass that class to .*add_safe_globals"):
+        deserialize(data)
+    assert TwoTensor.__module__ not in sys.modules
+
+
+def test_other_values_are_refused():
+    for value in (object(), Rounding.NEAREST, np.array(["text"])):
         with pytest.raises(CheckpointError, match="/state/odd"):
             serialize({"odd": value})
 
