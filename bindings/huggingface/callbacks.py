@@ -185,7 +185,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
                 self._cycle.restore(run.resumed_from, state.global_step, strict=args.world_size > 1)
             self._extend(run)
             if args.world_size > 1:
-                self._collectives = DeferredCollectives(run, others.get("train_dataloader"), self._cycle.sync_every)
+                loader = others.get("train_dataloader")
+                self._collectives = DeferredCollectives(run, loader, self._cycle.sync_every, local.replica_group)
             _warn_of_evaluation(args, state, self._cycle.sync_every)
         if local.steps:  # the job resumed from a periodic checkpoint, or this worker replaces a lost one
             state.global_step = local.steps
@@ -202,6 +203,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Synchronize after the last epoch, before the Trainer evaluates and saves."""
+        if control.should_log:
+            self._flush()
         if self._run is not None and (control.should_training_stop or math.ceil(state.epoch) >= state.num_train_epochs):
             self._finish_resumably(self._run)
 

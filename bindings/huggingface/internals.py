@@ -8,6 +8,8 @@
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
 | `log` | wrapped | `on_log` runs after the loggers |
 | `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
+| `training_step`, and the accelerator's collectives | wrapped | they take no process group |
+| TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `callback_handler` | read | nothing else lists the callbacks |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
@@ -102,6 +104,14 @@ class TrainerRun(Patches):
 
         self._extend("log", log)
 
+    def around_training_step(self, wrapper: Callable[..., Any]) -> None:
+        """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""
+        self._extend("training_step", wrapper)
+
+    def around_collective(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Turn calls of a method of the Trainer's accelerator into `wrapper(method, *args, **kwargs)`."""
+        self.wrap(self.trainer.accelerator, name, wrapper)
+
     def divert_token_count(self, callback: Callable[[int], None]) -> bool:
         """Pass this process's tokens to `callback`, instead of gathering them. Returns whether that is possible."""
 
@@ -124,3 +134,27 @@ class TrainerRun(Patches):
             return wrapper(method, *args, **kwargs) if self.trainer.state is self._state else method(*args, **kwargs)
 
         self.wrap(self.trainer, name, during_run)
+
+
+class TrlMetrics:
+    """What a trainer of TRL has collected for its next log. `present` is False for other trainers."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.present = hasattr(trainer, "_total_train_tokens") and "train" in getattr(trainer, "_metrics", ())
+        self._tokens: int = getattr(trainer, "_total_train_tokens", 0)
+
+    @property
+    def new_tokens(self) -> int:
+        """The tokens that it has counted since the last `replace`."""
+        return int(self._trainer._total_train_tokens) - self._tokens
+
+    @property
+    def pending(self) -> dict[str, list[float]]:
+        """By name, the values since the last log, which will report their mean."""
+        return dict(self._trainer._metrics["train"])
+
+    def replace(self, new_tokens: int, pending: dict[str, list[float]]) -> None:
+        self._trainer._total_train_tokens = self._tokens = self._tokens + new_tokens
+        counted = {"num_tokens": [self._tokens]} if new_tokens and "num_tokens" in pending else {}
+        self._trainer._metrics["train"].update(pending | counted)

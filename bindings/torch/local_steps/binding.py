@@ -19,9 +19,11 @@ from msgspec import Meta
 from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, CheckpointReader, CheckpointWriter
 from kvstore.bindings.torch.edits import check_switch, fingerprint
+from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.exclusion import parameters_of, warn_of_late_wrapper
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
+from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.local_steps.wrappers import reshard
@@ -130,6 +132,7 @@ class LocalSteps:
         """The objects that the leader has registered for the whole replica, if that has followers."""
         self._view: StoreView | None = None
         self._wait_seconds = 0.0
+        self._watch = CollectiveWatch(layout.near_ranks)
         self._warned_of_averaging = self._closed = False
 
         layout.replica.run_on_all_ranks(partial(self._start_worker, settings, sync_frozen, detect_edits))
@@ -160,6 +163,11 @@ class LocalSteps:
         return cast(KVStore, self._view or self._layout.store)
 
     @property
+    def replica_group(self) -> Replica:
+        """Collectives among the processes of this replica, for the framework bindings."""
+        return self._layout.replica
+
+    @property
     def steps(self) -> int:
         """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
         return self._status.steps if self._worker is None else self._worker.steps
@@ -175,11 +183,11 @@ class LocalSteps:
         Returns:
             {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
-            training, including compression and stragglers.
+            training, including compression, stragglers, and the script's frequent collectives across replicas.
         """
         return {
             "rounds": self._status.rounds,
-            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds},
+            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds + self._watch.seconds},
         }
 
     def register_state(self, *stateful_objects: Any) -> None:
@@ -210,6 +218,7 @@ class LocalSteps:
         has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._registered)
         step, synchronizes = partial(Worker.step, has_registered_optimizer=has_optimizer), self._status.syncs_next
         catch_ups = self._status.catch_ups
+        self._watch.step(is_round=synchronizes)
         if synchronizes:
             self._run_round(step)
         else:
@@ -225,6 +234,7 @@ class LocalSteps:
         `kvstore.LocalSteps.finish`. Raises as `step`.
         """
         self._refresh()
+        self._watch.pause()
         self._run_round(Worker.finish)
 
     def restart(self, steps: int = 0) -> None:
@@ -239,6 +249,7 @@ class LocalSteps:
 
         It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
         """
+        self._watch.pause()
         if not self._closed:
             self._run_on_worker(Worker.close)
             self._closed, self._worker = True, None

@@ -109,6 +109,11 @@ class Layout:
         """Whether all processes of the job are known to be those of the default process group."""
 
     @property
+    def near_ranks(self) -> list[int]:
+        """The ranks that may communicate with this one in every step; empty unless `group_spans_job`."""
+        return next((ranks for ranks in self._replicas if dist.get_rank() in ranks), [])
+
+    @property
     def is_follower(self) -> bool:
         """Whether this process gets its weights from the leader of its replica."""
         return self.store is None

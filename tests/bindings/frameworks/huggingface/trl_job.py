@@ -1,0 +1,198 @@
+"""Checks of TRL's trainers with LoRA, and of collectives in a training step. Of three ranks, two form one machine."""
+
+import os
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+import transformers
+from datasets import Dataset
+from peft import LoraConfig
+from probes import run_checks, same_on_all_ranks, warnings_logged, weights
+from tokenizers import Tokenizer, models, pre_tokenizers
+from trainer_job import Small, Watch, trainer_for
+from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+
+from kvstore.bindings.frameworks.local_training import _using_job
+from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
+from kvstore.bindings.huggingface.rank_use import method_uses_rank
+from kvstore.bindings.torch import LocalSteps
+
+RANK = int(os.environ["RANK"])
+REPLICA = [0, 1] if RANK < 2 else [2]
+NOTICE = "replicas wait for each other between rounds"
+WORDS = ["end", *"abcdefghijklmno"]
+ROWS = [
+    {"prompt": " ".join(WORDS[1 : 2 + row % 7]), "chosen": " m n o", "rejected": " o" * (1 + row % 3)}
+    for row in range(48)
+]
+KINDS = {
+    "sft": (SFTTrainer, SFTConfig, [{"text": row["prompt"] + row["chosen"]} for row in ROWS]),
+    "dpo": (DPOTrainer, DPOConfig, ROWS),
+    "grpo": (GRPOTrainer, GRPOConfig, [{"prompt": row["prompt"]} for row in ROWS]),
+}
+
+
+def trl_trainer(name, *callbacks, arguments=None, **options):
+    kind, config, rows = KINDS[name]
+    words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "end"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end", pad_token="end")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=16, eos_token_id=0, **sizes))
+    options = {"max_steps": 8, "logging_steps": 4, "learning_rate": 0.03, "gradient_checkpointing": False} | options
+    quiet = {"disable_tqdm": True, "report_to": [], "save_strategy": "no"}
+    trainer = kind(
+        model,
+        args=config("out", per_device_train_batch_size=2, use_cpu=True, bf16=False, **quiet, **options),
+        train_dataset=Dataset.from_list(rows),
+        eval_dataset=Dataset.from_list(rows[:12]),
+        processing_class=tokenizer,
+        peft_config=LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
+        callbacks=list(callbacks),
+        **arguments or {},
+    )
+    trainer.remove_callback(transformers.PrinterCallback)
+    return trainer
+
+
+def train(trainer):
+    """Return the notices of collectives."""
+    with warnings_logged() as messages:
+        trainer.train()
+    assert same_on_all_ranks(weights(trainer.model))
+    return [message for message in messages if NOTICE in message]
+
+
+def assert_both_callbacks_train(name, metric):
+    compressed, local = Watch(), Watch()
+    train(trl_trainer(name, compressed, CompressionCallback()))
+    trainer = trl_trainer(name, local, LocalStepsCallback(sync_every=4), eval_strategy="steps", eval_steps=4)
+    assert train(trainer) == []
+    assert len(set(local.collectives[:4])) == len(set(local.collectives[4:])) == 1, local.collectives
+    assert len(set(compressed.collectives)) == 8
+    expected, logs = ([log for log in watch.logs if "loss" in log] for watch in (compressed, local))
+    assert expected[1]["loss"] < expected[0]["loss"] and logs[1]["loss"] < logs[0]["loss"]
+    assert [log["num_tokens"] for log in logs] == [log["num_tokens"] for log in expected]
+    assert logs[0]["loss"] == pytest.approx(expected[0]["loss"], rel=0.05)
+    for values in ([log[metric] for log in logs], [log[f"eval_{metric}"] for log in local.logs if "eval_loss" in log]):
+        assert len(values) == 2 and same_on_all_ranks(torch.tensor(values))
+
+
+def check_sft_with_lora():
+    assert_both_callbacks_train("sft", "entropy")
+
+
+def check_dpo_with_lora():
+    assert_both_callbacks_train("dpo", "rewards/margins")
+
+
+def check_grpo_gathers_from_all_machines_and_says_so():
+    arguments = {"reward_funcs": lambda completions, **others: [float(len(text)) for text in completions]}
+    options = {"num_generations": 3, "max_completion_length": 3, "max_steps": 6, "logging_steps": 6}
+    trainer = trl_trainer("grpo", LocalStepsCallback(sync_every=6), arguments=arguments, **options)
+    assert len(train(trainer)) == (RANK == 0)
+    assert same_on_all_ranks(torch.tensor([trainer.state.num_input_tokens_seen]))
+
+
+class Gathering(transformers.Trainer):
+    def compute_loss(self, model, inputs, *args, **kwargs):
+        if self.args.process_index == 5:  # a comparison is no reason to gather from all machines
+            raise AssertionError
+        accelerator, own = self.accelerator, self.own
+        self.found = {
+            "gather": accelerator.gather({"own": own})["own"].tolist(),
+            "for metrics": accelerator.gather_for_metrics(own[None]).tolist(),
+            "reduce": [accelerator.reduce(own, how).item() for how in ("sum", "mean", "max")],
+            "pad": accelerator.pad_across_processes(torch.ones(int(own)), pad_index=-1, pad_first=True).tolist(),
+        }
+        return super().compute_loss(model, inputs, *args, **kwargs)
+
+
+class Indexing(Gathering):
+    def training_step(self, *args, **kwargs):
+        loss = super().training_step(*args, **kwargs)
+        assert self.own_part() == self.own
+        return loss
+
+    def own_part(self):
+        return self.found["gather"][self.accelerator.process_index]
+
+
+def gathering(kind, model=None):
+    trainer = trainer_for(LocalStepsCallback(sync_every=8), kind=kind, model=model or Small(), max_steps=7)
+    trainer.own = torch.tensor(RANK + 1.0)
+    return trainer
+
+
+def results_over(ranks):
+    values = [rank + 1 for rank in ranks]
+    reduced = [sum(values), sum(values) / len(values), max(values)]
+    padded = [-1] * (max(ranks) - RANK) + [1] * (RANK + 1)
+    return {"gather": values, "for metrics": values, "reduce": reduced, "pad": padded}
+
+
+def check_a_training_step_gathers_within_the_replica():
+    trainer = gathering(Gathering)
+    assert train(trainer) == [] and trainer.found == results_over(REPLICA)
+    assert "gather" not in vars(trainer.accelerator)
+
+
+def check_a_trainer_that_indexes_by_rank_gathers_from_all():
+    trainer = gathering(Indexing)
+    assert len(train(trainer)) == (RANK == 0) and trainer.found == results_over(range(3))
+
+
+def check_a_model_that_indexes_by_rank_gathers_from_all():
+    def check_own_part(module, inputs):
+        assert trainer.accelerator.gather(trainer.own)[RANK] == trainer.own
+
+    trainer = gathering(transformers.Trainer, model := Small())
+    model.register_forward_pre_hook(check_own_part)
+    assert not method_uses_rank(type(trainer), "training_step") and len(train(trainer)) == (RANK == 0)
+
+
+def bare_loop(collective):
+    """Return the notices, and the seconds that count as waiting."""
+    while _using_job:
+        _using_job.pop().close()
+    local = LocalSteps(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), sync_every=100)
+    with warnings_logged() as messages:
+        for step in range(16):
+            collective(step)
+            local.step()
+    seconds = local.stats()["total"]["wait_seconds"]
+    local.close()
+    return [message for message in messages if NOTICE in message], seconds
+
+
+def check_a_loops_own_collective_is_named_once_and_timed():
+    everyone = dist.new_group([0, 1, 2])
+
+    def with_straggler(step):
+        time.sleep(0.1 if RANK == 2 else 0)
+        dist.all_reduce(torch.ones(1), group=everyone)
+
+    notices, seconds = bare_loop(with_straggler)
+    assert len(notices) == (RANK == 0)
+    if RANK == 0:
+        assert f"trl_job.py:{with_straggler.__code__.co_firstlineno + 2}." in notices[0] and seconds > 0
+
+
+def check_occasional_and_near_collectives_get_no_notice():
+    near, _ = dist.new_subgroups_by_enumeration([[0, 1], [2]])
+
+    def collective(step):
+        dist.barrier(near)
+        for _ in range(20 if step % 4 == 0 else 0):
+            dist.barrier()
+
+    assert bare_loop(collective)[0] == []
+
+
+if __name__ == "__main__":
+    os.environ["GROUP_RANK"] = str(RANK // 2)
+    dist.init_process_group("gloo")
+    run_checks(globals())
