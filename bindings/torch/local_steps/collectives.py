@@ -42,11 +42,11 @@ class CollectiveWatch:
         self._warned = False
 
     def step(self, is_round: bool) -> None:
-        """Call it once in each step. Collectives that follow a round do not count: the replicas have just met."""
+        """Call it in each step. Collectives just before or after a round do not count: replicas meet there anyway."""
         if not self._near:
             return
         count = self._count_collectives()
-        if self._count is not None:
+        if self._count is not None and not is_round:
             self._recent.append(count > self._count)
         self._count = None if is_round else count
         steps = sum(self._recent)

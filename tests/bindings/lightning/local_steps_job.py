@@ -52,6 +52,18 @@ def check_rounds_follow_optimizer_steps():
     assert not {"save_checkpoint"} & vars(run.trainer).keys()
 
 
+def check_a_collective_in_every_step_gets_a_warning():
+    class Synced(Net):
+        def training_step(self, batch, batch_idx):
+            self.log("batch", float(batch_idx), sync_dist=True, prog_bar=True, batch_size=1)
+            return super().training_step(batch, batch_idx)
+
+    with warns(None):
+        fit(LocalStepsCallback(sync_every=20), batches=6, max_epochs=2, validate=True)
+    with warns("replicas wait for each other between rounds"):
+        fit(LocalStepsCallback(sync_every=20), net=Synced(), batches=8, max_epochs=1)
+
+
 def check_the_default_merge_is_spectral():
     default, spectral, mean = (
         fit(LocalStepsCallback(3, compression_params=None, outer_merge=merge), max_steps=3).weights

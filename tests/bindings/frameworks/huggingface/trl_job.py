@@ -91,8 +91,8 @@ def check_dpo_with_lora():
 
 def check_grpo_gathers_from_all_machines_and_says_so():
     arguments = {"reward_funcs": lambda completions, **others: [float(len(text)) for text in completions]}
-    options = {"num_generations": 3, "max_completion_length": 3, "max_steps": 6, "logging_steps": 6}
-    trainer = trl_trainer("grpo", LocalStepsCallback(sync_every=6), arguments=arguments, **options)
+    options = {"num_generations": 3, "max_completion_length": 3, "max_steps": 7, "logging_steps": 7}
+    trainer = trl_trainer("grpo", LocalStepsCallback(sync_every=7), arguments=arguments, **options)
     assert len(train(trainer)) == (RANK == 0)
     assert same_on_all_ranks(torch.tensor([trainer.state.num_input_tokens_seen]))
 
@@ -154,11 +154,11 @@ def check_a_model_that_indexes_by_rank_gathers_from_all():
     assert not method_uses_rank(type(trainer), "training_step") and len(train(trainer)) == (RANK == 0)
 
 
-def bare_loop(collective):
+def bare_loop(collective, sync_every=100):
     """Return the notices, and the seconds that count as waiting."""
     while _using_job:
         _using_job.pop().close()
-    local = LocalSteps(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), sync_every=100)
+    local = LocalSteps(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), sync_every=sync_every)
     with warnings_logged() as messages:
         for step in range(16):
             collective(step)
@@ -190,6 +190,7 @@ def check_occasional_and_near_collectives_get_no_notice():
             dist.barrier()
 
     assert bare_loop(collective)[0] == []
+    assert bare_loop(lambda step: step % 2 and dist.barrier(), sync_every=2)[0] == []  # just before each round
 
 
 if __name__ == "__main__":
