@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 import json
+import os
+import subprocess
 import sys
 from collections import Counter, OrderedDict
 from fractions import Fraction
@@ -111,6 +113,25 @@ def test_a_tensor_subclass_is_found_in_the_receiver():
     receiver.register_buffer("pair", TwoTensor(torch.zeros(2), torch.zeros(2)))
     deserialize_into(receiver, serialize(saved), "the file")
     assert repr(receiver.pair) == repr(saved.pair)
+
+
+def test_a_shard_may_be_a_tensor_subclass(preloaded):
+    program = """
+import torch
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+from torch.testing._internal.two_tensor import TwoTensor
+from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
+
+torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+torch.serialization.add_safe_globals([TwoTensor])
+mesh = init_device_mesh("cpu", (1,))
+weight = torch.nn.Parameter(DTensor.from_local(torch.zeros(2), mesh, [Shard(0)]))
+saved, loaded = torch.optim.SGD([weight]), torch.optim.SGD([weight])
+saved.state[weight]["moment"] = DTensor.from_local(TwoTensor(torch.ones(2), -torch.ones(2)), mesh, [Shard(0)])
+deserialize_into(loaded, serialize(saved), "the file")
+assert repr(loaded.state[weight]) == repr(saved.state[weight]) and "TwoTensor" in repr(loaded.state[weight])
+"""
+    subprocess.run([*preloaded, "-c", program], check=True, timeout=200, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
 
 
 def test_a_class_is_never_imported_by_its_name_in_a_file(monkeypatch):
