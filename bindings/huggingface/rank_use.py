@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import takewhile
 from types import CodeType, FrameType
+from typing import Any
 
 _NAMES = re.compile(r"(^|_)(rank|process_index|world_size|num_processes)$", re.IGNORECASE)
 _LIBRARIES = {"torch", "transformers", "accelerate", "peft", "kvstore"}
@@ -22,7 +23,8 @@ _LIBRARIES = {"torch", "transformers", "accelerate", "peft", "kvstore"}
 
 def method_uses_rank(kind: type, method: str) -> bool:
     """Whether a method of a class does, or any method or global function that it names, directly or not."""
-    pending, seen = [vars(base).get(method) for base in kind.__mro__], set()
+    pending: list[Any] = [vars(base)[method] for base in kind.__mro__ if method in vars(base)]
+    seen = set()
     while pending:
         member = pending.pop()
         function = inspect.unwrap(member.fget if isinstance(member, property) else member)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import torch
-from accelerate.utils import gather_object, recursively_apply
 
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
 from kvstore.bindings.torch.local_steps.replica import Replica
@@ -27,7 +27,7 @@ class WithinReplica:
         """Keep the samples that fill up an epoch's last batch, since they are trained on."""
         if not use_gather_object and _has_only_tensors(input_data):
             return self.gather(input_data)
-        return gather_object(input_data)  # from all processes: only accelerate can send arbitrary objects
+        return list(_utils().gather_object(input_data))  # from all processes: only accelerate can send any object
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         """`scale` is for XLA only, as in accelerate."""
@@ -59,8 +59,13 @@ class WithinReplica:
         return [deserialize(part) for part in self._replica.all_gather(serialize(value))]
 
 
+def _utils() -> Any:
+    """A Trainer has imported accelerate. This module has to be importable without it."""
+    return sys.modules["accelerate.utils"]
+
+
 def _map(function: Callable[[torch.Tensor], torch.Tensor], data: Any) -> Any:
-    return recursively_apply(function, data, error_on_other_type=True)
+    return _utils().recursively_apply(function, data, error_on_other_type=True)
 
 
 def _has_only_tensors(data: Any) -> bool:

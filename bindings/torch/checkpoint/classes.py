@@ -41,4 +41,4 @@ def _traceable_in(state: Any) -> Iterator[torch.Tensor]:
             yield from _traceable_in(item)
     elif isinstance(state, torch.Tensor) and is_traceable(state):
         yield state
-        yield from _traceable_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])  # type: ignore[attr-defined]
+        yield from _traceable_in([getattr(state, name) for name in state.__tensor_flatten__()[0]])

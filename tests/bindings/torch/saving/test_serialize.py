@@ -115,7 +115,7 @@ def test_a_tensor_subclass_is_found_in_the_receiver():
     assert repr(receiver.pair) == repr(saved.pair)
 
 
-def test_a_shard_may_be_a_tensor_subclass(preloaded):
+def test_a_shard_may_be_a_tensor_subclass(preloaded, tmp_path):
     program = """
 import torch
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
@@ -131,7 +131,8 @@ saved.state[weight]["moment"] = DTensor.from_local(TwoTensor(torch.ones(2), -tor
 deserialize_into(loaded, serialize(saved), "the file")
 assert repr(loaded.state[weight]) == repr(saved.state[weight]) and "TwoTensor" in repr(loaded.state[weight])
 """
-    subprocess.run([*preloaded, "-c", program], check=True, timeout=200, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
+    (path := tmp_path / "program.py").write_text(program)
+    subprocess.run([*preloaded, path], check=True, timeout=200, env=os.environ | {"GLOO_SOCKET_IFNAME": "lo"})
 
 
 def test_a_class_is_never_imported_by_its_name_in_a_file(monkeypatch):
