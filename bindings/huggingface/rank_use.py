@@ -27,7 +27,7 @@ def method_uses_rank(kind: type, method: str) -> bool:
     seen = set()
     while pending:
         member = pending.pop()
-        function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+        function = inspect.unwrap(getattr(member, "fget", member))
         if not inspect.isfunction(function) or function in seen:
             continue
         seen.add(function)
