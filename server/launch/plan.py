@@ -145,6 +145,11 @@ class Plan:
         return self.initial > 0
 
     @property
+    def awaited(self) -> int:
+        """How many remote workers the start needs."""
+        return self.initial - self._here if self.is_elastic else self.elsewhere
+
+    @property
     def outlasts(self) -> bool:
         """Whether the job goes on without workers that failed."""
         return self.gossip or self.is_elastic or self.min_workers > 0 or self.restarts > 0
@@ -213,9 +218,8 @@ class Plan:
         """Return the command that starts a worker on another machine, and how long the job waits for it."""
         worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
         worker |= environment_of(root_uri=self.public.host)
-        awaited = (self.initial or self.workers) - self._here
-        seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(awaited, "worker")
-        text = f"waiting up to {seconds} s for {others} from other machines. " if awaited > 0 else ""
+        seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.awaited, "worker")
+        text = f"waiting up to {seconds} s for {others} from other machines. " if self.awaited else ""
         if self.is_elastic:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""

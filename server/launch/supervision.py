@@ -260,7 +260,10 @@ class Supervision:
         early = self.phase is Phase.STARTING
         text = ended(process, code) + (" before the job had started" if early else "")
         if not (code or early):  # the scheduler gave up
-            text = TOO_FEW if self.plan.is_elastic else ALL_LOST
+            if self.plan.is_elastic and not self.lost_servers:  # a restart would only wait for joiners again
+                self._stop(TOO_FEW, 1, now, self.plan.grace)
+                return []
+            text = ALL_LOST
         if suspended and code > 0:
             text = f"{', '.join(map(str, suspended))} was suspended by a signal; then {text}"
         elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:

@@ -248,7 +248,7 @@ class _Launch:
             self.reception.guests.open(self.plan)
             if self.ssh is not None:
                 self.ssh.open(self.plan, self.out, self.err)
-            elif self.reception.guests.running < self.plan.elsewhere:
+            elif self.reception.guests.running < max(self.plan.awaited, 1):
                 self._say(self.plan.invitation(os.environ))
         self._start_others(endpoint)
 

@@ -7,13 +7,14 @@ import signal
 from kvstore.network.messages import ProcessStatus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.supervision import Phase, Supervision
-from kvstore.terms import Role
+from kvstore.server.launch.supervision import TOO_FEW, Phase, Supervision
+from kvstore.terms import BEGIN_ANEW, Role
 
 
-def job(min_workers=1):
+def job(min_workers=1, **fields):
     """Worker 0 is local, and workers 1 and 2 are remote."""
-    supervision = Supervision(Plan(command=("true",), workers=3, servers=1, elsewhere=2, min_workers=min_workers))
+    plan = Plan(command=("true",), workers=3, servers=1, elsewhere=2, min_workers=min_workers, **fields)
+    supervision = Supervision(plan, plan.restarts)
     for process in (Process(Role.SCHEDULER, 0), *supervision.plan.others):
         supervision.started(process, 0.0)
     supervision.running()
@@ -80,3 +81,31 @@ def test_a_worker_that_reported_its_own_failure_did_not_stop_responding(make_clu
     )
     supervision.failed_elsewhere(Process(Role.WORKER, 1), 3, 1.0)
     assert "worker 1 on h, which exited with code 3;" in supervision.losses
+
+
+SCHEDULER = Process(Role.SCHEDULER, 0)
+
+
+def test_elastic_job_that_finishes_without_its_local_worker_exits_with_0():
+    supervision = job(initial=1)
+    supervision.exited(Process(Role.WORKER, 0), -9, 1.0)
+    assert supervision.takes_workers
+    supervision.outcome = {0: "lost", 1: "left", 2: "vacant"}
+    for process in (SCHEDULER, Process(Role.SERVER, 0)):
+        supervision.exited(process, 0, 2.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+
+
+def test_elastic_job_that_nobody_joins_in_time_fails_without_a_restart():
+    supervision = job(initial=1, restarts=2, env={"KVSTORE_CHECKPOINT_DIR": "saved"})
+    supervision.outcome = {0: "lost", 1: "vacant", 2: "vacant"}
+    supervision.exited(SCHEDULER, 0, 2.0)
+    assert (supervision.verdict, supervision.exit_code, supervision.again) == (TOO_FEW, 1, False)
+
+
+def test_worker_0_that_crashes_before_the_first_round_gets_no_free_restart():
+    for has_left in (True, False):
+        supervision = job(initial=1)
+        supervision.left_elsewhere(0 if has_left else 1)
+        supervision.exited(SCHEDULER, BEGIN_ANEW, 1.0)
+        assert supervision.again == has_left
