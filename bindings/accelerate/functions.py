@@ -10,7 +10,7 @@ from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.extension import Extension
-from kvstore.bindings.frameworks.compressor import Compressor, Group
+from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
@@ -25,12 +25,7 @@ log = logging.getLogger("kvstore")
 
 
 def compress_gradients(
-    accelerator: Any,
-    model: nn.Module,
-    compression_params: Compression = AUTO,
-    *,
-    exempt: Patterns = (),
-    process_group: Group = None,
+    accelerator: Any, model: nn.Module, compression_params: Compression = AUTO, *, exempt: Patterns = ()
 ) -> None:
     """Replace the all-reduce of a model's gradients by a compressed one.
 
@@ -40,7 +35,6 @@ def compress_gradients(
     Args:
         model: what `accelerator.prepare` returned.
         compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
-        process_group: a group of DDP's ranks for the hook, such as a gloo group. None: DDP's own.
 
     Raises:
         NotSupportedError: the model is not wrapped in DDP, for example under DeepSpeed or FSDP.
@@ -49,7 +43,7 @@ def compress_gradients(
     _check_arguments(accelerator, model)
     checks.check_compression(accelerator, model)
     extension, module = Extension.of(accelerator), unwrapped(model)
-    compressor = Compressor(compression_params, exempt, process_group, number=extension.count(Compressor))
+    compressor = Compressor(compression_params, exempt, number=extension.count(Compressor))
     if isinstance(extension.cycles.get(module), LocalTraining):
         raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH

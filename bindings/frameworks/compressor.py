@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -21,7 +21,6 @@ from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
-from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
@@ -31,31 +30,21 @@ from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 log = logging.getLogger("kvstore")
 
 FILE_VERSION = 1
-Group: TypeAlias = dist.ProcessGroup | Callable[[], dist.ProcessGroup] | None
-"""A process group, or a function that returns one when training starts. None: that of DDP."""
 
 
 class Compressor(LifeCycle):
     """Each new DDP wrapper gets a new hook, which starts from scratch unless a checkpoint is restored."""
 
-    def __init__(
-        self,
-        compression_params: Compression = AUTO,
-        exempt: Patterns = (),
-        process_group: Group = None,
-        number: int = 0,
-    ) -> None:
+    def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
         """Arguments and errors: as `codec_hook`. `number` tells apart the models that share a checkpoint."""
         self._hook = CodecHook(compression_params, None, Names())  # validates the codec; `attach` replaces it
-        if not (process_group is None or callable(process_group) or isinstance(process_group, dist.ProcessGroup)):
-            raise refused("process_group", repr(process_group), "a process group, a function that returns one, or None")
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
-        self._process_group, self._number = process_group, number
+        self._number = number
         self._ddp: weakref.ref[nn.Module] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Compressor, (self._compression_params, self._exempt, self._process_group, self._number)
+        return Compressor, (self._compression_params, self._exempt, self._number)
 
     def start(self, training: Training) -> bool:
         self._device = training.device
@@ -67,7 +56,7 @@ class Compressor(LifeCycle):
         Raises:
             NotSupportedError: there are several processes, but no DDP wrapper.
             ConfigError: the wrapper has another communication hook.
-            ParameterError: a pattern of `exempt` matches no parameter, or the process group has other ranks than DDP's.
+            ParameterError: a pattern of `exempt` matches no parameter.
         """
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
@@ -91,7 +80,7 @@ class Compressor(LifeCycle):
         module = uncompiled(ddp.module)  # `torch.compile` would change the parameters' names
         hook = codec_hook(
             self._compression_params,
-            self._group(ddp),
+            ddp.process_group,
             model=ddp if module is ddp.module else module,
             exempt=self._exempt,
         )
@@ -153,18 +142,6 @@ class Compressor(LifeCycle):
 
     def _file(self, directory: Path, rank: int, suffix: str = "safetensors") -> Path:
         return directory / f"codec_hook.{self._number}.{rank}.{suffix}"
-
-    def _group(self, ddp: nn.parallel.DistributedDataParallel) -> Any:
-        """Return the hook's process group. One with other ranks than DDP's would let the models diverge."""
-        if self._process_group is None:
-            return ddp.process_group
-        group = self._process_group() if callable(self._process_group) else self._process_group
-        ranks = dist.get_process_group_ranks(ddp.process_group)
-        found = dist.get_process_group_ranks(group) if isinstance(group, dist.ProcessGroup) else None
-        if found != ranks:
-            given = repr(group) if found is None else f"a group of the ranks {found}"
-            raise refused("process_group", given, f"a process group of DDP's ranks, {ranks}")
-        return group
 
 
 def _read(path: Path) -> dict[str, Any]:

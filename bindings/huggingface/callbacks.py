@@ -16,7 +16,7 @@ import torch
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.internals import skip_initial_broadcast
-from kvstore.bindings.frameworks.compressor import Compressor, Group
+from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
@@ -92,14 +92,10 @@ class CompressionCallback(_Callback[Compressor]):
 
     Args:
         compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
-        process_group: a group of DDP's ranks for the hook, such as a gloo group, or a function that returns one when
-            training starts. None: DDP's own.
     """
 
-    def __init__(
-        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), process_group: Group = None
-    ) -> None:
-        super().__init__(Compressor(compression_params, exempt, process_group))
+    def __init__(self, compression_params: Compression = AUTO, *, exempt: Patterns = ()) -> None:
+        super().__init__(Compressor(compression_params, exempt))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Register the hook, and load its state if the Trainer resumes.

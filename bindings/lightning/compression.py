@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvstore.bindings.frameworks.compressor import Compressor, Group
+from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.lightning.base import CommunicationCallback
 from kvstore.compression.policy import AUTO
 
@@ -18,8 +18,6 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             element; `{'type': 'auto', 'bits': 4}` sends four.
         exempt: shell patterns such as 'head.*'. Parameters of the LightningModule whose names match are sent
             uncompressed.
-        process_group: a group of DDP's ranks for the hook. Lightning creates its process group in `fit`, so pass a
-            function that returns one, such as `partial(torch.distributed.new_group, backend='gloo')`. None: DDP's own.
 
     Raises:
         ParameterError, UnknownNameError: as `codec_hook`.
@@ -27,14 +25,8 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         ConfigError: (from `fit`) DDP has another communication hook.
     """
 
-    def __init__(
-        self,
-        compression_params: Mapping[str, Any] | str = AUTO,
-        *,
-        exempt: Sequence[str] | str = (),
-        process_group: Group = None,
-    ) -> None:
-        super().__init__(Compressor(compression_params, exempt, process_group))
+    def __init__(self, compression_params: Mapping[str, Any] | str = AUTO, *, exempt: Sequence[str] | str = ()) -> None:
+        super().__init__(Compressor(compression_params, exempt))
 
     @property
     def state_key(self) -> str:

@@ -1,8 +1,5 @@
 """Checks of `CompressionCallback`, which run on both ranks of a job. The first argument is a folder."""
 
-from functools import partial
-from unittest import mock
-
 import life_cycles
 import lightning.pytorch as pl
 import pytest
@@ -83,12 +80,6 @@ def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
 
 def check_a_changed_lightning_is_refused():
     life_cycles.changed_lightning(CompressionCallback)
-
-
-def check_a_function_may_create_the_process_group():
-    new_group = mock.Mock(wraps=partial(torch.distributed.new_group, backend="gloo"))
-    run = fit(CompressionCallback(process_group=new_group), max_steps=2)
-    assert new_group.call_count == 1 and torch.equal(run.weights, fit(CompressionCallback(), max_steps=2).weights)
 
 
 if __name__ == "__main__":

@@ -172,13 +172,5 @@ def check_a_changed_accelerator_is_refused():
             use_local_steps(plain.accelerator, plain.model, plain.optimizer)
 
 
-def check_compression_validates_its_process_group():
-    plain = Training(None)
-    with pytest.raises(ParameterError, match=r"a process group of DDP's ranks, \[0, 1\]"):
-        compress_gradients(plain.accelerator, plain.model, process_group=dist.new_subgroups(1)[0])
-    compress_gradients(plain.accelerator, plain.model, process_group=dist.new_group(backend="gloo"))
-    plain.run()
-
-
 if __name__ == "__main__":
     run_checks(globals())

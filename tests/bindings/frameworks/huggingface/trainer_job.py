@@ -20,8 +20,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
-from kvstore.bindings.torch import codec_hook
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError, ParameterError
+from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
 TOPK = {"type": "topk", "ratio": 0.05}
@@ -244,16 +243,6 @@ def check_a_trainer_that_bypasses_the_patch_still_saves_the_state():
     with warnings_logged() as messages:
         trained(CompressionCallback(), kind=SavesElsewhere, model=Small(), max_steps=1, save_steps=1)
     assert ("checkpoint is not in out/checkpoint-1" in "".join(messages)) == (dist.get_rank() == 0)
-
-
-def check_compression_takes_a_process_group():
-    trainer_for(model=Small())  # it creates the default process group
-    group, singles = dist.new_group(backend="gloo"), dist.new_subgroups(1)[0]
-    with mock.patch("kvstore.bindings.frameworks.compressor.codec_hook", wraps=codec_hook) as factory:
-        trained(CompressionCallback(process_group=group), model=(model := Small()), max_steps=2)
-    assert factory.call_args.args[1] is group and factory.call_args.kwargs["model"].module is model
-    with pytest.raises(ParameterError, match=r"a process group of DDP's ranks, \[0, 1\]"):
-        trained(CompressionCallback(process_group=singles), model=Small(), max_steps=1)
 
 
 def check_exit_during_local_steps_does_not_outwait_the_others():
