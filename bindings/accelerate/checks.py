@@ -11,7 +11,9 @@ import torch.distributed as dist
 from torch import nn
 
 from kvstore.bindings.accelerate import internals
+from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.wrappers import sharding_of
+from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
 
 log = logging.getLogger("kvstore")
@@ -35,9 +37,9 @@ def check_compression(accelerator: Any, model: nn.Module) -> None:
             )
 
 
-def check_local_steps(accelerator: Any, model: nn.Module) -> None:
-    """Raise NotSupportedError for a sharded model, and warn if the processes cannot split the data."""
-    _check_data_parallel(accelerator, model, "local steps")
+def check_local_steps(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
+    """Raise NotSupportedError or ConfigError unless the model has replicas. Warn if they cannot split the data."""
+    _check_data_parallel(accelerator, model, "local steps", replica_size)
     if not dist.is_initialized() and os.environ.get("WORLD_SIZE", "1") != "1":
         log.warning(
             "the processes have no process group, so all get the same batches unless you split the data: %s", _ON_CPU
@@ -50,16 +52,23 @@ def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
         log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
 
 
-def _check_data_parallel(accelerator: Any, model: nn.Module, method: str) -> None:
-    """Raise NotSupportedError unless every process holds the whole model."""
+def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:
+    """Raise NotSupportedError or ConfigError unless every process, or every replica under FSDP2, holds the model."""
     internals.check(accelerator)
     kind = accelerator.distributed_type.value
     found = sharding_of(model) or (None if kind == "NO" or kind.startswith("MULTI_") else kind)
+    if internals.uses_fsdp2(accelerator):
+        if found != "FSDP2":
+            raise refused("model", type(model).__name__, "the module that accelerator.prepare has sharded")
+        found = None
+    elif found == "FSDP2":
+        found = "a model that was sharded without accelerate's FSDP plugin"
     if getattr(getattr(accelerator, "parallelism_config", None), "non_data_parallel_size", 1) > 1:
         found = "tensor, context or sequence parallelism"
     if found:
         raise NotSupportedError(
             f"{method} cannot be combined with {found} in the Trainer or accelerate: remove it from the configuration, "
             f"so that the model is wrapped in DistributedDataParallel. To shard the model within each machine, use "
-            f"FSDP2 in a loop of your own, with LocalSteps or average_shards of kvstore.bindings.torch"
+            f"FSDP2: `fsdp_version: 2` in accelerate's configuration, or TrainingArguments(fsdp=True)"
         )
+    check_mesh(accelerator, model, replica_size)

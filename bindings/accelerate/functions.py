@@ -37,8 +37,9 @@ def compress_gradients(
         compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
 
     Raises:
-        NotSupportedError: the model is not wrapped in DDP, for example under DeepSpeed or FSDP.
-        ConfigError: DDP has a communication hook already, or several processes were started without a process group.
+        NotSupportedError: the model is under neither DDP nor FSDP2, for example under DeepSpeed or FSDP1.
+        ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes were started
+            without a process group.
     """
     _check_arguments(accelerator, model)
     checks.check_compression(accelerator, model)
@@ -65,11 +66,12 @@ def use_local_steps(
         sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`.
 
     Raises:
-        NotSupportedError: DeepSpeed, FSDP or model parallelism is enabled.
-        ConfigError: another model of this accelerator uses local steps. Else as `kvstore.bindings.torch.LocalSteps`.
+        NotSupportedError: DeepSpeed, FSDP1 or model parallelism is enabled.
+        ConfigError: FSDP2 has no replicas, or another model of this accelerator uses local steps. Else
+            as `kvstore.bindings.torch.LocalSteps`.
     """
     _check_arguments(accelerator, model)
-    checks.check_local_steps(accelerator, model)
+    checks.check_local_steps(accelerator, model, settings.get("replica_size"))
     if not any(optimizer is prepared for prepared in internals.prepared(accelerator).optimizers):
         raise refused("optimizer", type(optimizer).__name__, "an optimizer that accelerator.prepare returned")
     cycle = LocalTraining(settings | {"sync_every": sync_every})
@@ -86,9 +88,11 @@ def use_local_steps(
         prepared = internals.prepared(accelerator)
         return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
 
-    started = cycle.start(Training(model, accelerator.device, checks.LAUNCH, replica_state))
+    started = cycle.start(Training(model, accelerator.device, checks.LAUNCH, replica_state, extension.patches))
     if started:
         extension.add(module, cycle)
+        if internals.uses_fsdp2(accelerator):
+            extension.patches.wrap(accelerator, "save_state", internals.save_first_replica)
         _warn_of_setup(internals.prepared(accelerator), module)
     return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 

@@ -8,18 +8,20 @@
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
+| `state.parallelism_config`, `device_mesh` | set, in a Trainer | the accelerator exists before a callback is called |
+| PyTorch's `DefaultSavePlanner` | replaced during a save | accelerate takes no planner for sharded state dicts |
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import partial
+from functools import partial, partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from kvstore.bindings.frameworks.patches import Patches, require
+from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 
@@ -28,6 +30,37 @@ def check(accelerator: Any) -> None:
     """Raise NotSupportedError if this version of accelerate lacks one of the members."""
     require("accelerate", accelerator, *_PREPARED, "load_state", "log", "free_memory", "prepare_model", "ddp_handler")
     require("accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher")
+
+
+def uses_fsdp2(accelerator: Any) -> bool:
+    """Whether `prepare` shards models by FSDP2. Raises NotSupportedError if it does, and a package is too old."""
+    if used := getattr(accelerator, "is_fsdp2", False):
+        require_for_fsdp2("accelerate", "1.12")
+        require_for_fsdp2("torch", "2.7")
+    return bool(used)
+
+
+def set_mesh(accelerator: Any, replicas: int, shards: int) -> None:
+    """Have `prepare` use HSDP, as if the accelerator had been given this `ParallelismConfig`."""
+    require("accelerate", accelerator, "state.parallelism_config", "state.device_mesh")
+    config = sys.modules["accelerate"].ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=shards)
+    accelerator.state.parallelism_config = config
+    accelerator.state.device_mesh = config.get_device_mesh(accelerator.device.type)
+
+
+def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call `save` so that a sharded state dict has only the first replica's shards.
+
+    PyTorch assumes that replicas are equal, and would let each write some of the tensors.
+    """
+    from torch.distributed.checkpoint import default_planner
+
+    class Planner(default_planner.DefaultSavePlanner):  # type: ignore[misc]  # torch is not read by mypy
+        __init__ = partialmethod(default_planner.DefaultSavePlanner.__init__, dedup_save_to_lowest_rank=True)
+
+    with Patches() as patches:
+        patches.set(default_planner, "DefaultSavePlanner", Planner)
+        return save(*args, **kwargs)
 
 
 class Prepared(NamedTuple):

@@ -1,7 +1,8 @@
-"""The life cycle of gradient compression: `codec_hook` on the DDP wrapper that a framework has made.
+"""The life cycle of gradient compression: `codec_hook` on a framework's DDP wrapper, or `average_shards` under FSDP2.
 
 In a checkpoint directory, rank R saves the hook of the Nth compressed model as `codec_hook.N.R.safetensors`: the
-serialized {'version': 1, 'hook': the hook's `state_dict`}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`.
+serialized {'version': 1, 'hook': the hook's `state_dict`, 'shards': the processes of a replica under FSDP2, else 1 or
+absent}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from kvstore.bindings.frameworks.wrappers import sharding_of, uncompiled
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
+from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
+from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
 from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
@@ -33,15 +37,17 @@ FILE_VERSION = 1
 
 
 class Compressor(LifeCycle):
-    """Each new DDP wrapper gets a new hook, which starts from scratch unless a checkpoint is restored."""
+    """Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored."""
 
     def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
         """Arguments and errors: as `codec_hook`. `number` tells apart the models that share a checkpoint."""
-        self._hook = CodecHook(compression_params, None, Names())  # validates the codec; `attach` replaces it
+        # This validates the codec; `attach` replaces it.
+        self._hook: CodecHook | Reducer = CodecHook(compression_params, None, Names())
         self._compression_params = codec_fields(compression_params)
         self._exempt = list(exempt) if isinstance(exempt, Iterable) and not isinstance(exempt, str) else exempt
         self._number = number
-        self._ddp: weakref.ref[nn.Module] | None = None
+        self._model: weakref.ref[nn.Module] | None = None
+        self._shards = 1
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Compressor, (self._compression_params, self._exempt, self._number)
@@ -51,41 +57,32 @@ class Compressor(LifeCycle):
         return self.attach(training.model, training.remedy)
 
     def attach(self, model: nn.Module, remedy: str) -> bool:
-        """Register a hook on the DDP wrapper `model`, unless that has happened. See `start` and `Training`.
+        """Register a hook on a DDP wrapper or an HSDP model, unless it has this one. See `start` and `Training`.
 
         Raises:
-            NotSupportedError: there are several processes, but no DDP wrapper.
+            NotSupportedError: there are several processes, but neither DDP nor FSDP2.
             ConfigError: the wrapper has another communication hook.
             ParameterError: a pattern of `exempt` matches no parameter.
         """
         if not dist.is_initialized() or dist.get_world_size() == 1:
             log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
             return False
-        ddp = uncompiled(model)
-        if not isinstance(ddp, nn.parallel.DistributedDataParallel):
+        model = uncompiled(model)
+        if self._model is not None and self._model() is model:
+            return True
+        if isinstance(model, nn.parallel.DistributedDataParallel):
+            self._hook, self._shards = self._hook_ddp(model), 1
+        elif groups := parameter_groups(model):
+            self._hook = average_shards(model, None, self._compression_params, exempt=self._exempt)
+            self._shards = next(iter(groups)).mesh_info.shard_mesh_size
+        else:
             sharding = sharding_of(model)
             found = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
-            fsdp2 = ". To shard within each machine by FSDP2, use kvstore.bindings.torch.average_shards"
             raise NotSupportedError(
-                f"gradient compression needs a model wrapped in DistributedDataParallel, but this one is {found}: "
-                f"{remedy}{fsdp2 if sharding else ''}"
+                f"gradient compression needs a model under DistributedDataParallel or FSDP2, but this one is {found}: "
+                f"{remedy}"
             )
-        if self._ddp is not None and self._ddp() is ddp:
-            return True
-        if other := ddp._get_ddp_logging_data().get("comm_hook"):
-            raise ConfigError(
-                f"DDP takes one communication hook, and this model already has {other!r}: remove that hook, or do not "
-                f"add gradient compression"
-            )
-        module = uncompiled(ddp.module)  # `torch.compile` would change the parameters' names
-        hook = codec_hook(
-            self._compression_params,
-            ddp.process_group,
-            model=ddp if module is ddp.module else module,
-            exempt=self._exempt,
-        )
-        ddp.register_comm_hook(None, hook)
-        self._hook, self._ddp = hook, weakref.ref(ddp)
+        self._model = weakref.ref(model)
         return True
 
     def stats(self) -> dict[str, Any]:
@@ -98,7 +95,8 @@ class Compressor(LifeCycle):
     def save(self, directory: Path) -> None:
         """It involves no other rank."""
         directory.mkdir(parents=True, exist_ok=True)
-        save_states({"version": FILE_VERSION, "hook": self._hook.state_dict()}, self._file(directory, dist.get_rank()))
+        saved = {"version": FILE_VERSION, "hook": self._hook.state_dict(), "shards": self._shards}
+        save_states(saved, self._file(directory, dist.get_rank()))
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
         """Rank 0's file serves a rank that has none, except for error feedback."""
@@ -108,8 +106,12 @@ class Compressor(LifeCycle):
         if path is None:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
-        state = _read(path)
-        saver = state["rank"], state["world_size"]
+        state, shards = _read(path)
+        if shards != self._shards:
+            text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
+            log.warning(text, directory, shards, self._shards)
+            return
+        saver = rank if path in files[:2] else 0, state["world_size"] * shards
         if state["memory"] and saver != (rank, dist.get_world_size()):
             log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
             state["memory"] = {}
@@ -140,14 +142,26 @@ class Compressor(LifeCycle):
         if dist.get_rank() == 0:
             log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
 
+    def _hook_ddp(self, ddp: nn.parallel.DistributedDataParallel) -> CodecHook:
+        if other := ddp._get_ddp_logging_data().get("comm_hook"):
+            raise ConfigError(
+                f"DDP takes one communication hook, and this model already has {other!r}: remove that hook, or do not "
+                f"add gradient compression"
+            )
+        module = uncompiled(ddp.module)  # `torch.compile` would change the parameters' names
+        named = ddp if module is ddp.module else module
+        hook = codec_hook(self._compression_params, ddp.process_group, model=named, exempt=self._exempt)
+        ddp.register_comm_hook(None, hook)
+        return hook
+
     def _file(self, directory: Path, rank: int, suffix: str = "safetensors") -> Path:
         return directory / f"codec_hook.{self._number}.{rank}.{suffix}"
 
 
-def _read(path: Path) -> dict[str, Any]:
-    """Return the hook's state in a file. Raises CheckpointError."""
+def _read(path: Path) -> tuple[dict[str, Any], int]:
+    """Return the hook's state in a file, and the number of the model's shards. Raises CheckpointError."""
     if path.suffix == ".pt":
-        state = load_pickled(path, str(path))
+        state, shards = load_pickled(path, str(path)), 1
     else:
         try:
             saved = deserialize(path.read_bytes(), str(path))
@@ -156,7 +170,7 @@ def _read(path: Path) -> dict[str, Any]:
         if not isinstance(saved, dict) or saved.get("version") != FILE_VERSION:
             text = f"{path} is not version {FILE_VERSION} of a hook's file: upgrade gradkv if a later release wrote it"
             raise CheckpointError(text, path=str(path))
-        state = saved.get("hook")
+        state, shards = saved.get("hook"), saved.get("shards", 1)
     if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
         raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
-    return state
+    return state, shards

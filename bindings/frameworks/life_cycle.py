@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,8 @@ class Training:
     """How to run this framework in several processes under DDP. It ends errors and warnings."""
     replica_state: Callable[[], Sequence[Any]] = tuple
     """Returns the objects with `state_dict` that differ between replicas. Frameworks save only those of rank 0."""
+    cleanup: ExitStack = field(default_factory=ExitStack)
+    """The binding closes it when the run ends, which undoes the life cycle's changes to the model."""
 
 
 class LifeCycle(ABC):

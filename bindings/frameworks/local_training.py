@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from kvstore import joined, store_name
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import unwrapped
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.sharding import independent_replicas
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
 
@@ -41,6 +43,7 @@ class LocalTraining(LifeCycle):
         }
         self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
         self._settings["sync_every"] = self.sync_every
+        self.replica_size: int | None = settings.get("replica_size")
         self.unfinished = False
         self._open: list[LocalSteps] = []
         """Holds `local` until another run closes it."""
@@ -58,7 +61,10 @@ class LocalTraining(LifeCycle):
             self._open = _using_job
         while self._open:
             self._open.pop().close()
-        self.local = LocalSteps(unwrapped(training.model), **defaults | self._settings)
+        with ExitStack() as stack:
+            stack.enter_context(independent_replicas(training.model))
+            self.local = LocalSteps(unwrapped(training.model), **defaults | self._settings)
+            training.cleanup.push(stack.pop_all())
         self._open.append(self.local)
         self._training, self.unfinished = training, False
         return True

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
+from torch.torch_version import TorchVersion
+
 from kvstore.errors import NotSupportedError
 
 
@@ -20,6 +22,14 @@ def require(package: str, owner: Any, *members: str) -> None:
             operator.attrgetter(member)(owner)
         except AttributeError:
             raise changed(package, f"{type(owner).__name__}.{member}") from None
+
+
+def require_for_fsdp2(package: str, oldest: str) -> None:
+    """Raise NotSupportedError if an imported package is older than this version."""
+    if (found := TorchVersion(sys.modules[package].__version__)) < oldest:
+        raise NotSupportedError(
+            f"gradkv needs {package} {oldest} or later for FSDP2, but {found} is installed: pip install -U {package}"
+        )
 
 
 def changed(package: str, member: str) -> NotSupportedError:

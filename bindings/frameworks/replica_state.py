@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.parameters import is_sharded
 from kvstore.compat.torch_files import load_pickled
 from kvstore.errors import CheckpointError
 
@@ -17,13 +18,20 @@ VERSION = 2
 class ReplicaState(NamedTensors):
     """The optimizers, schedulers and gradient scaler of one replica, as one object for `LocalSteps.save_checkpoint`.
 
-    As `NamedTensors`, it is saved once for the replica, not by each of its processes. Files record the class's name.
+    As `NamedTensors`, it is saved once for the replica, not by each of its processes, unless they hold different
+    shards. Files record the class's name.
     """
 
     def __init__(self, optimizers: Iterable[Any], schedulers: Iterable[Any], scaler: Any) -> None:
         self._parts = {f"optimizer {number}": part for number, part in enumerate(optimizers)}
         if scaler is not None:  # replicas skip different steps, and their schedules with them
             self._parts |= {f"scheduler {number}": part for number, part in enumerate(schedulers)} | {"scaler": scaler}
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The optimizers' sharded parameters, by which saved shards become DTensors again."""
+        groups = [group for part in self._parts.values() for group in getattr(part, "param_groups", ())]
+        return [{"params": list(filter(is_sharded, group["params"]))} for group in groups]
 
     def state_dict(self) -> dict[str, Any]:
         return {"version": VERSION, "parts": {name: part.state_dict() for name, part in self._parts.items()}}

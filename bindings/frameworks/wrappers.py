@@ -8,8 +8,8 @@ from torch import nn
 
 
 def uncompiled(model: nn.Module) -> nn.Module:
-    """Return the module that `torch.compile` has wrapped, or else `model`."""
-    return getattr(model, "_orig_mod", model)
+    """Return the module that `torch.compile` has wrapped, or else `model`. A wrapper that FSDP2 manages is kept."""
+    return model if hasattr(type(model), "reshard") else getattr(model, "_orig_mod", model)
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

@@ -16,6 +16,7 @@ import torch
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.internals import skip_initial_broadcast
+from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -97,13 +98,19 @@ class CompressionCallback(_Callback[Compressor]):
     def __init__(self, compression_params: Compression = AUTO, *, exempt: Patterns = ()) -> None:
         super().__init__(Compressor(compression_params, exempt))
 
+    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Have FSDP2 shard the model within each machine, unless the Trainer has a `parallelism_config`."""
+        if (trainer := find_trainer(state)) is not None:
+            choose_mesh(trainer.accelerator)
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Register the hook, and load its state if the Trainer resumes.
 
         Raises:
-            NotSupportedError: the model is not wrapped in DDP, for example under DeepSpeed, FSDP or DataParallel; or
+            NotSupportedError: the model is under neither DDP nor FSDP2, but for example DeepSpeed or DataParallel; or
                 this version of transformers lacks something that the callback needs.
-            ConfigError: DDP has a communication hook already, or several processes have no process group.
+            ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes have no
+                process group.
         """
         self._close()
         run = TrainerRun.find(state)
@@ -147,16 +154,21 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         return super().__getstate__() | {"_started": False, "_collectives": None}
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Keep DDP from broadcasting the whole model at the start: `LocalSteps` sends only what differs."""
+        """Keep DDP from broadcasting the whole model at the start: `LocalSteps` sends only what differs.
+
+        Have FSDP2 shard the model within each replica, unless the Trainer has a `parallelism_config`.
+        """
         if (trainer := find_trainer(state)) is not None:
             skip_initial_broadcast(trainer.accelerator, partial(has_callback, trainer, LocalStepsCallback))
+            choose_mesh(trainer.accelerator, self._cycle.replica_size)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
         """Join the job, and load this replica's state if the Trainer resumes.
 
         Raises:
-            NotSupportedError: DeepSpeed, FSDP or model parallelism is enabled; or this version of transformers lacks
+            NotSupportedError: DeepSpeed, FSDP1 or model parallelism is enabled; or this version of transformers lacks
                 something that the callback needs.
+            ConfigError: FSDP2 has no replicas.
             KVStoreError: as `kvstore.bindings.torch.LocalSteps`.
         """
         self._close()
@@ -165,12 +177,12 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
             training = Training(model, torch.device("cpu"), checks.LAUNCH)
         else:
-            checks.check_local_steps(run.trainer.accelerator, model)
-            training = Training(model, args.device, checks.LAUNCH, partial(_replica_state, run.trainer))
+            checks.check_local_steps(run.trainer.accelerator, model, self._cycle.replica_size)
+            training = Training(model, args.device, checks.LAUNCH, partial(_replica_state, run.trainer), run)
         self._started = self._cycle.start(training, sync_frozen=args.world_size > 1)
         if not self._started:
             return
-        local = self._cycle.local
+        local, self._run = self._cycle.local, run  # if restoring fails, the next run closes this one
         if args.world_size > 1:
             TRAINING_UNFINISHED.set()  # no event tells a callback of an exception
         elif first:
@@ -180,6 +192,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             if run.resumed_from is not None and not local.kvstore.replaces:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=args.world_size > 1)
             self._extend(run)
+            run.save_first_replica()
             if args.world_size > 1:
                 loader = others.get("train_dataloader")
                 self._collectives = DeferredCollectives(run, loader, self._cycle.sync_every, local.replica_group)

@@ -23,7 +23,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from kvstore.bindings.frameworks.patches import Patches, changed, require
+from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
+from kvstore.bindings.frameworks.patches import Patches, changed, require, require_for_fsdp2
 
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
 _VARIABLES = ("resume_from_checkpoint", "trial")
@@ -64,13 +65,15 @@ class TrainerRun(Patches):
         """Return the run that calls `on_train_begin` now. None: something other than a Trainer calls it.
 
         Raises:
-            NotSupportedError: this version of transformers lacks one of the members.
+            NotSupportedError: this version of transformers lacks one of the members, or is too old for FSDP2.
         """
         frames = list(_trainer_frames(state))
         if not frames:
             return None
         trainer = frames[0]["self"]
         require("transformers", trainer, *_MEMBERS)
+        if uses_fsdp2(trainer.accelerator):
+            require_for_fsdp2("transformers", "4.56")
         for variables in frames:
             if all(name in variables for name in _VARIABLES):
                 checkpoint, trial = (variables[name] for name in _VARIABLES)
@@ -94,6 +97,11 @@ class TrainerRun(Patches):
             return method(*args, **kwargs)
 
         self._extend("_save_checkpoint", save_checkpoint)
+
+    def save_first_replica(self) -> None:
+        """Under FSDP2, keep the Trainer's sharded state dicts from mixing replicas that differ."""
+        if uses_fsdp2(self.trainer.accelerator):
+            self._extend("_save_checkpoint", save_first_replica)
 
     def before_log(self, callback: Callable[[dict[str, Any]], None]) -> None:
         """Let `callback` add to the values of each log."""

@@ -11,10 +11,9 @@ Under HSDP the hook runs after FSDP2's own all-reduce. So the parameter group is
 
 from __future__ import annotations
 
-import copy
 import math
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from functools import partial
 from typing import Any
@@ -26,9 +25,10 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel, finish
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.sharding import parameter_groups, stop_replicating
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
-from kvstore.errors import MismatchError, NotSupportedError
+from kvstore.errors import ConfigError, MismatchError, NotSupportedError
 from torch import Tensor, nn
 
 _BROADCAST_BYTES = 2**24
@@ -63,17 +63,14 @@ def average_shards(
         An object with `state_dict`, `load_state_dict`, `stats` and `bytes_sent`, like those of `codec_hook`.
 
     Raises:
-        ParameterError: nothing in `model` was sharded, or `process_group` mixes shards. Else as `codec_hook`.
+        ParameterError: nothing in `model` was sharded, or `process_group` mixes shards.
+        ConfigError: the model has another all-reduce hook. Else as `codec_hook`.
     """
-    from torch.distributed import fsdp
-
-    sharded: dict[Any, tuple[str, Any]] = {}  # modules that were sharded as a list have one group
-    for name, module in model.named_modules():
-        if isinstance(module, fsdp.FSDPModule):
-            for group in _parameter_groups(module):
-                sharded.setdefault(group, (name, module))
+    sharded = parameter_groups(model)
     if not sharded:
         raise refused("model", type(model).__name__, "a module that torch.distributed.fsdp.fully_shard has sharded")
+    if not all(isinstance(group._all_reduce_hook, _ShardHook | None) for group in sharded):
+        raise ConfigError("this model has another all-reduce hook, and FSDP2 takes only one: remove that hook")
     policy = parse_policy(compression_params)
     for _, module in sharded.values():
         module.reshard()  # after a forward pass, a module may still show its unsharded parameters
@@ -86,7 +83,7 @@ def average_shards(
     _broadcast_in_batches(shards, channel)
     channel.bytes_sent = 0  # it counts the traffic of training
     for group, (name, module) in sharded.items():
-        module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, _stop_replicating(group)))
+        module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, stop_replicating(group)))
     return reducer
 
 
@@ -108,20 +105,6 @@ def _replicas(meshes: Sequence[Any], given: Any) -> Any:
                 "within each machine, on a mesh of machines x devices",
             )  # fmt: skip
     return group
-
-
-def _stop_replicating(group: Any) -> int:
-    """Switch off the all-reduce of a parameter group under HSDP. Return how many replicas it was over."""
-    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
-
-    mesh = group.mesh_info
-    if mesh.replicate_mesh_dim is None:
-        return 1
-    group.mesh_info = copy.copy(mesh)
-    group.mesh_info.__class__ = FSDPMeshInfo
-    if group.post_forward_mesh_info == mesh:
-        group.post_forward_mesh_info = group.mesh_info
-    return int(mesh.replicate_mesh_size)
 
 
 def _broadcast_in_batches(shards: Sequence[Tensor], channel: BaseChannel) -> None:
@@ -158,12 +141,6 @@ def _batches(shards: Sequence[Tensor]) -> Iterator[list[Tensor]]:
 
 def _bytes_of(shard: Tensor) -> Tensor:
     return shard.cpu().reshape(-1).view(torch.uint8)
-
-
-def _parameter_groups(module: Any) -> list[Any]:
-    state = module._get_fsdp_state()
-    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-    return [group for group in groups if group is not None]
 
 
 class _ShardHook:
@@ -207,17 +184,19 @@ class _ShardHook:
         if sum(map(math.prod, shapes.values())) != shards.numel():
             # FSDP2 has left out parameters that got no gradient, and does not say which.
             whole = self._names.gradient(f"{self._name}/{shards.numel()}", shards.shape, shards)
-            self._reducer.submit(shards, [whole._replace(exempt=not self._names.exempt.isdisjoint(shapes))]).result()
+            exempt = not self._names.exempt.isdisjoint(shapes)
+            self._reducer.wait(self._reducer.submit(shards, [whole._replace(exempt=exempt)]))
             return
         gradients = [self._names.gradient(name, shape, shards) for name, shape in shapes.items()]
         if not self._can_add_later(shards):
-            self._reducer.submit(shards, gradients).result()
+            self._reducer.wait(self._reducer.submit(shards, gradients))
             return
         mean = shards.clone()
         shards.fill_(-0.0)  # adding to it changes no bit, whereas 0.0 + -0.0 is 0.0
         self._job = self._reducer.submit(mean, gradients)
         parameters = [parameter.sharded_param for parameter in trained.values()]
-        add = partial(_add_to_gradients, self._job, mean.split([gradient.n for gradient in gradients]), parameters)
+        means = mean.split([gradient.n for gradient in gradients])
+        add = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, parameters)
         torch.autograd.Variable._execution_engine.queue_callback(add)
 
     def _can_add_later(self, shards: Tensor) -> bool:
@@ -231,9 +210,11 @@ class _ShardHook:
         return torch._C._current_graph_task_id() != -1 and not divides and not hooked
 
 
-def _add_to_gradients(job: futures.Future[None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:
+def _add_to_gradients(wait: Callable[[], None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:
     """Wait for the means of the parameters' padded shards, and add them as FSDP2 would have."""
-    job.result()
+    if means[0].is_cuda:  # the host runs ahead of backward's kernels, whose time is not communication
+        torch.cuda.current_stream(means[0].device).synchronize()
+    wait()
     synchronize = partial(torch.get_device_module(means[0].device).synchronize, means[0].device)
     synchronize()  # FSDP2 has written the gradients on a stream of its own
     for mean, parameter in zip(means, parameters, strict=True):

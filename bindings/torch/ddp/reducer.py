@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import traceback
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -88,6 +89,7 @@ class Reducer:
         self._same_batches = SameBatches()
         self._segment = 0
         self._share_bytes = 0
+        self._wait_seconds = 0.0
         self._warm = False
         self._agreed = False
         self._all_on_devices = False
@@ -102,10 +104,16 @@ class Reducer:
         return 0 if channel is None else channel.bytes_sent
 
     def stats(self) -> dict[str, Any]:
-        """Return `sent_bytes` and `raw_bytes` under 'total', as `CodecHook.stats` does."""
+        """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does."""
         machines = len(self._layout.machines)
         raw_bytes = 2 * (machines - 1) * self._share_bytes // machines
-        return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent}}
+        return {"total": {"raw_bytes": raw_bytes, "sent_bytes": self.bytes_sent, "wait_seconds": self._wait_seconds}}
+
+    def wait(self, job: Future[None]) -> None:
+        """Wait for a result of `submit`, and count the time in `stats`. Raises its error."""
+        start = time.perf_counter()
+        job.result()
+        self._wait_seconds += time.perf_counter() - start
 
     def connect_by(self, connect: Callable[[], BaseChannel]) -> None:
         """Set the function by which the background thread gets its channel among all ranks."""

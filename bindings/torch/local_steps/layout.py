@@ -93,7 +93,7 @@ class Layout:
         self._narrow_group: Any = None
         self._seen_wrappers: WeakSet[Any] = WeakSet()
         self._narrowed_wrappers: WeakSet[Any] = WeakSet()
-        shards = wrappers.sharding_ranks(parameters.tensors.values())
+        shards = wrappers.sharding_ranks(parameters)
         if not ddps and (replica_size or 1) not in (1, len(shards)):
             raise refused("replica_size", replica_size, "None, since no DDP wraps the model: wrap it first")
         self.rank, self.processes = rank_and_size() or (0, 1)

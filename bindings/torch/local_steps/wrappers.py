@@ -15,8 +15,9 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import Parameters, is_sharded
+from kvstore.bindings.torch.sharding import independent_shards
 from kvstore.errors import ConfigError
-from torch import Tensor, nn
+from torch import nn
 
 _MESH_REMEDY = (
     "Shard it within each machine only: mesh = init_device_mesh('cuda', (machines, devices), "
@@ -102,17 +103,18 @@ def narrow(ddp: Any, group: Any) -> None:
     ddp._check_default_group = dict
 
 
-def sharding_ranks(tensors: Iterable[Tensor]) -> list[int]:
+def sharding_ranks(parameters: Parameters) -> list[int]:
     """Return the ranks over which these parameters are sharded; none if they are ordinary tensors.
 
     Raises ConfigError: FSDP1 manages them, or they are spread over all processes.
     """
     ranks: set[int] = set()
-    for tensor in tensors:
+    independent = independent_shards(parameters.source)
+    for tensor in parameters.tensors.values():
         if getattr(tensor, "_is_flat_param", False) or getattr(tensor, "_fsdp_flattened", False):
             raise ConfigError(f"LocalSteps supports FSDP2, but not FullyShardedDataParallel (FSDP1). {_MESH_REMEDY}")
         if is_sharded(tensor):
-            ranks.update(tensor.device_mesh.mesh.flatten().tolist())
+            ranks.update(independent.get(id(tensor)) or tensor.device_mesh.mesh.flatten().tolist())
     if len(ranks) > 1 and len(ranks) == dist.get_world_size():
         raise ConfigError(
             f"this model is sharded on a mesh of all {len(ranks)} processes (FSDP2 or HSDP), which communicate in "

@@ -1,0 +1,76 @@
+"""Makes sure that FSDP2 shards a model within each machine, and replicates it between machines.
+
+By default, accelerate shards over all processes. Each layer's weights and gradients would then cross the slow link.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from kvstore.bindings.accelerate import internals
+from kvstore.bindings.torch.machines import find_machines
+from kvstore.bindings.torch.sharding import parameter_groups
+from kvstore.errors import ConfigError
+
+log = logging.getLogger("kvstore")
+
+
+def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
+    """Give an accelerator with FSDP2 and no `ParallelismConfig` one. Every rank calls it, before `prepare`."""
+    if not internals.uses_fsdp2(accelerator) or accelerator.parallelism_config is not None:
+        return
+    if shape := mesh_shape(find_machines(None, accelerator.device), replica_size):
+        internals.set_mesh(accelerator, *shape)
+        if accelerator.is_main_process:
+            log.warning("FSDP2 keeps %d replicas, each sharded over %d processes instead of all", *shape)
+
+
+def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None = None) -> None:
+    """Raise ConfigError unless FSDP2 has replicated the model. Warn if a replica spans machines. All ranks call it."""
+    meshes = {group.mesh_info.mesh for group in parameter_groups(model)}
+    if not meshes or accelerator.num_processes == 1:
+        return
+    machines = find_machines(None, accelerator.device)
+    if any(mesh.ndim != 2 or mesh.size(0) == 1 for mesh in meshes):
+        raise ConfigError(
+            "FSDP2 has sharded the model on a mesh without replicas, so there is no exchange between replicas that "
+            f"gradkv could reduce: {remedy(machines, replica_size)}"
+        )
+    machine_of = {rank: number for number, ranks in enumerate(machines) for rank in ranks}
+    spanning = [ranks for mesh in meshes for ranks in mesh.mesh.tolist() if len({*map(machine_of.get, ranks)}) > 1]
+    if spanning and replica_size is None and dist.get_rank() == 0:
+        log.warning(
+            "FSDP2 shards the model over the ranks %s of several machines, between which each layer is sent "
+            "uncompressed in every step. Unless fast links join them, %s", spanning[0], remedy(machines),
+        )  # fmt: skip
+
+
+def mesh_shape(machines: Sequence[Sequence[int]], replica_size: int | None = None) -> tuple[int, int] | None:
+    """Return the number of replicas and of their shards, given each machine's ranks. None: no such mesh exists."""
+    ranks = [rank for machine in machines for rank in machine]
+    if replica_size is None and (ranks != sorted(ranks) or len(set(map(len, machines))) > 1):
+        return None
+    size = len(machines[0]) if replica_size is None else replica_size
+    fits = isinstance(size, int) and 1 < size < len(ranks) and len(ranks) % size == 0
+    return (len(ranks) // size, size) if fits else None
+
+
+def remedy(machines: Sequence[Sequence[int]], replica_size: int | None = None) -> str:
+    """Return the setting that gives this job replicas. On one machine, it suggests two."""
+    processes = sum(map(len, machines))
+    shape = mesh_shape(machines, replica_size) or mesh_shape(machines, processes // 2 if len(machines) == 1 else None)
+    if shape is None:
+        return (
+            "remove FSDP from the configuration, or start two replicas or more, each with the same number of "
+            f"consecutive ranks and at least two. The machines of this job have the ranks {machines}"
+        )
+    return (
+        "pass parallelism_config=ParallelismConfig(dp_replicate_size={0}, dp_shard_size={1}) to Accelerator or "
+        "TrainingArguments, or add --use_parallelism_config --parallelism_config_dp_replicate_size {0} "
+        "--parallelism_config_dp_shard_size {1} to `accelerate launch`"
+    ).format(*shape)

@@ -1,0 +1,78 @@
+"""Reads FSDP2's parameter groups, and switches off HSDP's all-reduce between replicas. PyTorch has no public way."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from kvstore.errors import ConfigError
+from torch import nn
+
+
+def parameter_groups(model: object) -> dict[Any, tuple[str, Any]]:
+    """Return FSDP2's parameter groups, each with its module and that module's name; none if `model` is not sharded.
+
+    Modules that were sharded as a list have one group, which is given with the first.
+    """
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())  # slow to import
+    found: dict[Any, tuple[str, Any]] = {}
+    for name, module in model.named_modules() if isinstance(model, nn.Module) else ():
+        if isinstance(module, kind):
+            state = module._get_fsdp_state()
+            groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+            for group in filter(None, groups):
+                found.setdefault(group, (name, module))
+    return found
+
+
+def stop_replicating(group: Any) -> int:
+    """Switch off the all-reduce of a parameter group under HSDP. Return how many replicas it was over."""
+    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
+
+    mesh = group.mesh_info
+    if mesh.replicate_mesh_dim is None:
+        return 1
+    only_shards = copy.copy(mesh)
+    only_shards.__class__ = FSDPMeshInfo
+    _set_mesh(group, only_shards)
+    return int(mesh.replicate_mesh_size)
+
+
+@contextmanager
+def independent_replicas(model: nn.Module) -> Iterator[None]:
+    """Let the replicas of a model under HSDP train on their own. Other models are left alone.
+
+    Raises ConfigError if the model has an all-reduce hook, such as that of `average_shards`.
+    """
+    meshes = {group: group.mesh_info for group in parameter_groups(model)}
+    if any(getattr(group, "_all_reduce_hook", None) for group in meshes):
+        raise ConfigError(
+            "this FSDP2 model has gradient compression or another all-reduce hook, which would communicate between "
+            "machines in every step: use local steps on a newly sharded model"
+        )
+    for group in meshes:
+        stop_replicating(group)
+    try:
+        yield
+    finally:
+        for group, mesh in meshes.items():
+            _set_mesh(group, mesh)
+
+
+def independent_shards(model: object) -> dict[int, list[int]]:
+    """Return the ranks of this replica by the `id` of each parameter that `independent_replicas` covers now."""
+    return {
+        id(parameter.sharded_param): next(ranks for ranks in mesh.mesh.tolist() if mesh.get_rank() in ranks)
+        for group in parameter_groups(model)
+        if (mesh := group.mesh_info.mesh).ndim == 2 and not group._is_hsdp and not group._all_reduce_hook
+        for parameter in group.fsdp_params
+    }
+
+
+def _set_mesh(group: Any, mesh: Any) -> None:
+    if group.post_forward_mesh_info == group.mesh_info:
+        group.post_forward_mesh_info = mesh
+    group.mesh_info = mesh

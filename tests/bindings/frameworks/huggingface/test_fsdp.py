@@ -1,0 +1,41 @@
+"""FSDP2 under the Trainer and accelerate: the choice of a mesh, and the job of this folder."""
+
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("peft", reason="pip install '.[huggingface]' in a clone")
+
+from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
+from tests.bindings.frameworks.ranks import run_ranks
+from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
+
+JOB = Path(__file__).with_name("fsdp_job.py")
+
+
+@scenarios_of(JOB)
+def test_two_machines_of_two_ranks(scenario, request, preloaded):
+    assert_passes(request, JOB, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder, 4, 600), 4)
+
+
+@pytest.mark.parametrize(
+    ("machines", "replica_size", "shape"),
+    [
+        ([[0, 1], [2, 3], [4, 5]], None, (3, 2)),
+        ([[0, 1], [2, 3], [4, 5]], 3, (2, 3)),
+        ([[0, 1, 2, 3]], 2, (2, 2)),
+        ([[0, 1, 2, 3]], None, None),
+        ([[0, 1, 2, 3]], 3, None),
+        ([[0], [1]], None, None),
+        ([[0, 2], [1, 3]], None, None),
+        ([[0, 1], [2, 3, 4, 5]], None, None),
+    ],
+)
+def test_a_replica_is_a_machine_or_has_the_given_size(machines, replica_size, shape):
+    assert mesh_shape(machines, replica_size) == shape
+
+
+def test_the_remedy_is_a_setting_only_if_one_exists():
+    assert "dp_replicate_size=3, dp_shard_size=2" in remedy([[0, 1], [2, 3], [4, 5]])
+    assert "dp_replicate_size 2 --parallelism_config_dp_shard_size 4" in remedy([list(range(8))])
+    assert "remove FSDP" in remedy([[0], [1]]) and "remove FSDP" in remedy([[0, 1]])
