@@ -26,6 +26,7 @@ from kvstore.bindings.huggingface.collectives import DeferredCollectives
 from kvstore.bindings.huggingface.internals import TrainerRun, find_trainer, has_callback
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
@@ -224,7 +225,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         # Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that argument.
         if self._run is not None and (args.load_best_model_at_end or args.world_size == 1):
             local = self._cycle.local
-            if not local.kvstore.checkpoints.workers_replaceable:  # a replacement worker takes no part in broadcasts
+            job = local.kvstore if isinstance(local.kvstore, StoreView) else local.kvstore.checkpoints
+            if not job.workers_replaceable:  # a replacement worker takes no part in broadcasts
                 local.restart(local.steps)
         TRAINING_UNFINISHED.clear()
         self._close()

@@ -34,6 +34,8 @@ class StoreView:
         self.workers = tuple(range(layout.processes))
         self._layout, self._before_save, self._after_load = layout, before_save, after_load
         self._store: KVStore = layout.store or LocalStore("device")
+        self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
+        """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
         self.refresh()
 
     @property

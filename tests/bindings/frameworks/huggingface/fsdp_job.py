@@ -21,6 +21,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+from kvstore import joined
 from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
@@ -122,7 +123,7 @@ def own_loop(method):
 
 
 class Watch(TrainerCallback):
-    """Lists the steps in which a collective spanned machines."""
+    """Lists the steps in which a collective spanned machines, and keeps the weights of the last step."""
 
     def __init__(self):
         self.crossed = []
@@ -130,8 +131,9 @@ class Watch(TrainerCallback):
     def on_step_begin(self, args, state, control, **others):
         self.before = crossing()
 
-    def on_step_end(self, args, state, control, **others):
+    def on_step_end(self, args, state, control, model, **others):
         self.crossed += [state.global_step] * (crossing() != self.before)
+        self.weights = flat(whole(model))
 
 
 class InOrder(Trainer):
@@ -206,14 +208,15 @@ def check_trainer_saves_a_tied_model_in_mixed_precision():
 
 
 def check_lora_takes_local_steps_on_one_machine_and_resumes():
-    def run(**options):
+    def run(*others, **options):
         model = get_peft_model(language_model(), LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
         callback = LocalStepsCallback(**LOCAL, replica_size=2)
-        return trained(callback, model=model, name="lora", eval_strategy="steps", eval_steps=2, **options)
+        return trained(callback, *others, model=model, name="lora", eval_strategy="steps", eval_steps=2, **options)
 
     with machines_of(4):
-        final = run(save_steps=SAVED)
-        assert same_on_all_ranks(final) and torch.equal(run(resume="lora/checkpoint-4"), final)
+        best = run(watch := Watch(), save_steps=SAVED, load_best_model_at_end=True)
+        assert same_on_all_ranks(best) and joined("dist_sync") is None
+        assert torch.equal(run(resume="lora/checkpoint-4"), watch.weights)
 
 
 class Loop:
