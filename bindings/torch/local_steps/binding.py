@@ -146,6 +146,8 @@ class LocalSteps:
             self._view = StoreView(layout, name, before_save=collect, after_load=self._after_store_load)
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
         self._catch_up = ScheduleCatchUp(self.kvstore.rank)
+        is_newcomer = self._run_on_worker(lambda worker: worker.kvstore.checkpoints.is_newcomer)
+        self._resumed_without_state = is_newcomer and not self.kvstore.replaces
 
     @staticmethod
     def has_job() -> bool:
@@ -224,7 +226,8 @@ class LocalSteps:
         else:
             self._run_and_broadcast(step)
         self._catch_up.observe_step()
-        if self._status.catch_ups > catch_ups:
+        if self._status.catch_ups > catch_ups or self._resumed_without_state:
+            self._resumed_without_state = False
             self._catch_up.advance_to(self.steps)
 
     def finish(self) -> None:
