@@ -113,7 +113,7 @@ def test_optimizer_state_comes_back_without_values(tmp_path: Path) -> None:
     assert_round_trip(tmp_path / "s.ckpt", Checkpoint({"w": state}, steps=full.steps, optimizer=full.optimizer))
 
 
-def test_r04_every_kind_of_key_comes_back(tmp_path: Path) -> None:
+def test_every_kind_of_key_comes_back(tmp_path: Path) -> None:
     names = ("value", "state//m\0", "state/", "residual")
     arrays = {key: dict.fromkeys(names, np.full(2, i, "f4")) for i, key in enumerate(KEYS)}
     steps = {key: i for i, key in enumerate(KEYS)}
@@ -122,7 +122,7 @@ def test_r04_every_kind_of_key_comes_back(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("dtype", [*TYPES.values(), np.dtype(">f4")], ids=str)
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (1,), (2, 3, 5)], ids=str)
-def test_r11_every_dtype_and_shape_comes_back(tmp_path: Path, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:
+def test_every_dtype_and_shape_comes_back(tmp_path: Path, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:
     array = np.random.default_rng(11).integers(0, 100, shape).astype(dtype)
     write_checkpoint(tmp_path / "c", Checkpoint({"w": {"value": array}}))
     read = read_checkpoint(tmp_path / "c").arrays["w"]["value"]
@@ -135,7 +135,7 @@ def test_bits_are_kept(tmp_path: Path) -> None:
     assert_round_trip(tmp_path / "c", Checkpoint({0: views[0], 1: views[1]}))
 
 
-def test_r10_strided_arrays_come_back(tmp_path: Path) -> None:
+def test_strided_arrays_come_back(tmp_path: Path) -> None:
     base = np.arange(24, dtype="f4").reshape(4, 6)
     views = [base.T, base[::-1, ::2], np.asfortranarray(base), np.broadcast_to(base[0], (3, 6))]
     assert_round_trip(tmp_path / "c", Checkpoint({key: {"value": view} for key, view in enumerate(views)}))
@@ -194,7 +194,7 @@ class _Marker:
 
 
 @pytest.mark.parametrize("protocol", range(pickle.HIGHEST_PROTOCOL + 1))
-def test_r50_a_pickle_is_refused_and_nothing_runs(tmp_path: Path, protocol: int) -> None:
+def test_a_pickle_is_refused_and_nothing_runs(tmp_path: Path, protocol: int) -> None:
     marker = tmp_path / "marker"
     (tmp_path / "c").write_bytes(pickle.dumps(_Marker(marker), protocol))
     with pytest.raises(CheckpointError, match="not a gradkv checkpoint"):

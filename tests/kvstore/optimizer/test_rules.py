@@ -72,7 +72,7 @@ def test_equals_servers_of_mxnet_to_the_last_bit(compression: str, name: str, pa
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
-def test_r06_chunks_do_not_change_the_result(name: str, dtype: str) -> None:
+def test_chunks_do_not_change_the_result(name: str, dtype: str) -> None:
     rule = create_optimizer(make_spec(name, **VARIED[name]))
     random = np.random.default_rng(6)
     start, grads = random.standard_normal(200).astype(dtype), random.standard_normal((4, 200)).astype(dtype)
@@ -145,7 +145,7 @@ def test_centered_rmsprop_survives_constant_gradients() -> None:
     assert np.isfinite(values).all()
 
 
-def test_r12_rescaled_sum_of_workers_is_one_worker_with_the_larger_batch() -> None:
+def test_rescaled_sum_of_workers_is_one_worker_with_the_larger_batch() -> None:
     grads = np.random.default_rng(12).standard_normal((3, 5, 32)).astype("f4")
     start = np.linspace(-1, 1, 32).astype("f4")
     summed = run(create_optimizer(make_spec("sgd", learning_rate=0.1, rescale_grad=1 / 3)), start, grads.sum(axis=0))

@@ -93,7 +93,7 @@ def test_an_unknown_name_lists_the_nearest_and_says_how_to_register() -> None:
     assert caught.value.name == "adm"
 
 
-def test_r28_a_server_refuses_what_it_does_not_know_and_checks_all_again() -> None:
+def test_a_server_refuses_what_it_does_not_know_and_checks_all_again() -> None:
     with pytest.raises(UnknownNameError, match="--import MODULE"):
         create_optimizer(OptimizerSpec(name="mine", params={}))
     with pytest.raises(ParameterError, match="learning_rate"):
@@ -110,7 +110,7 @@ def test_what_is_no_spec_is_refused(text: str | bytes) -> None:
         spec_from_json(text)
 
 
-def test_r28_own_rule_with_own_parameters(registry: dict[str, Any]) -> None:
+def test_own_rule_with_own_parameters(registry: dict[str, Any]) -> None:
     class LarsParams(OptimizerParams, frozen=True, kw_only=True):
         eta: float = 0.5
 

@@ -278,7 +278,7 @@ def test_state_is_that_of_the_optimizer(regression: Any) -> None:
         _ = optimizer.nonsense
 
 
-def test_r57_two_networks_that_play_against_each_other(make_job: Any, regression: Any) -> None:
+def test_two_networks_that_play_against_each_other(make_job: Any, regression: Any) -> None:
     """Training one computes gradients of the other too, which nobody takes a step with."""
 
     def play(nets: list[Any], optimizers: list[Any], rank: int | None) -> list[Any]:
