@@ -10,6 +10,7 @@
 | `codec_hook`, `comm_hook` | DistributedDataParallel | in torch.optim |
 | `DistributedOptimizer`, `broadcast_parameters`, `broadcast_optimizer_state` | Horovod, BytePS | in torch.optim |
 | `LocalSteps` | DiLoCo: one round per 100 steps | in torch.optim, and the outer optimizer in the store |
+| `ElasticSampler` | `DistributedSampler`, with `LocalSteps` whose workers come and go | |
 | `average_shards` | FSDP2, with one replica per machine | in torch.optim |
 | `Trainer` | Gluon | in torch.optim, or in the store |
 | `Module` | MXNet's Module | in torch.optim, or in the store |
@@ -24,6 +25,7 @@ except ModuleNotFoundError as error:
 from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.sampler import ElasticSampler
 from kvstore.bindings.torch.module import Module
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.sparse.embedding import ServerEmbedding, ServerEmbeddingBag
@@ -31,6 +33,7 @@ from kvstore.bindings.torch.trainer import Trainer
 
 __all__ = [
     "DistributedOptimizer",
+    "ElasticSampler",
     "LocalSteps",
     "Module",
     "ServerEmbedding",

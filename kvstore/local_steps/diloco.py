@@ -292,9 +292,14 @@ class LocalSteps:
 
     def attach(self, rider: Rider) -> None:
         """Let a table travel with the rounds. Every rank must call it at the same point, before its first step."""
+        if self._announced or any(rider.name == other.name for other in self._fragments[0].riders):
+            raise ConfigError(f"LocalSteps takes one {rider.name}, which must be created before the first step")
         self.kvstore.broadcast(rider.key, np.zeros_like(rider.table), out=rider.table)
         self._fragments[0].riders.append(rider)
-        rider.load_state(self._rider_states.get(rider.name))
+        if self.kvstore.replaces and rider.table.any():
+            rider.after_round()
+        elif self.steps:
+            rider.load_state(self._rider_states.get(rider.name))
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -456,7 +461,6 @@ class LocalSteps:
                 fragment.load_state({}, {})
                 for rider in fragment.riders:
                     rider.after_round()
-                fragment.reset()
             if self._balancer is not None:
                 self._balancer.start_timer()
             if not joins:
@@ -465,7 +469,7 @@ class LocalSteps:
                 )
             elif self.steps == steps and before == checksum(self._global_weights().values()):
                 return None
-            return write(arrays, self._global_weights().items())
+            return self._reset(arrays)
 
     @staticmethod
     def _outs(fragments: list[Fragment]) -> dict[Key, NDArray]:
@@ -476,13 +480,17 @@ class LocalSteps:
         for fragment in self._fragments:
             if fragment.pending is not None and fragment.pending.handle is not None:
                 fragment.wait()
-        arrays = write(arrays, (pair for fragment in self._fragments for pair in fragment.reset().items()))
+        arrays = self._reset(arrays)
         self.times_left_out += 1
         log.warning(
             "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s",
             self.kvstore.rank, self.steps, reason, self.recovery,
         )  # fmt: skip
         return arrays
+
+    def _reset(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Discard this worker's progress, and write the global weights."""
+        return write(arrays, (pair for fragment in self._fragments for pair in fragment.reset().items()))
 
     def _global_weights(self) -> dict[Key, NDArray]:
         return {key: array for fragment in self._fragments for key, array in fragment.global_weights.items()}

@@ -14,7 +14,7 @@ the caller continues from `reset` instead of `result`.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -49,8 +49,6 @@ class Round:
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None
     """What the servers judge it by, if they may leave it out."""
-    riders: Sequence[Rider] = ()
-    """Those that travel with it; none if it is from a checkpoint."""
 
     def join(self) -> KVStoreError | None:
         """Block until the exchange no longer writes the global weights. Return its error, if any."""
@@ -124,7 +122,7 @@ class Fragment:
         else:
             self.pending.fallback = self.pending.handle = None
         self.pending = round = Round(sent, borrow, external_updates=updates, fallback=self.pending)
-        round.contribution, round.riders, self.local_steps = self._contribution(sent, norms), tuple(self.riders), 0
+        round.contribution, self.local_steps = self._contribution(sent, norms), 0
         for gradient in pseudo_gradients.values():
             gradient.contribution = round.contribution
         is_leader = self._kv.rank == self._kv.workers[0]
@@ -142,7 +140,7 @@ class Fragment:
         assert round is not None
         handle, round.handle = round.handle, None
         if handle is None:  # an earlier wait failed, or the round is from a checkpoint
-            pulled = self.outs() if round.riders else self.global_weights
+            pulled = self.outs()
             handle = self._kv.pull_async(list(pulled), out=list(pulled.values()))
         try:
             handle.wait()
@@ -150,7 +148,7 @@ class Fragment:
             if is_aborted(error):
                 self.pending, self.external_updates = round.fallback, round.external_updates | self.external_updates
                 self.local_steps += round.contribution.magnitude.steps if round.contribution else 0
-                for rider in round.riders:
+                for rider in self.riders:
                     rider.after_abort()
             if isinstance(error, NonFiniteError):
                 raise _non_finite_weights(error) from None
@@ -158,9 +156,8 @@ class Fragment:
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates, round.tolerances = {}, {}
         round.discard_if_left_out()
-        for rider in round.riders:
+        for rider in self.riders:
             rider.after_round()
-        round.riders = ()
 
     @property
     def left_out(self) -> str | None:
@@ -217,8 +214,8 @@ class Fragment:
 
     def rider_states(self, aborted: bool) -> dict[str, Any]:
         """Return the riders' states as `wait` will leave them, by name. No round may be in flight."""
-        arrived = self.pending.riders if self.pending is not None and not aborted else ()
-        return {rider.name: state for rider in self.riders if (state := rider.state(rider in arrived)) is not None}
+        arrived = self.pending is not None and not aborted
+        return {rider.name: state for rider in self.riders if (state := rider.state(arrived)) is not None}
 
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
         """Take this fragment's part of the results of `state`."""

@@ -23,7 +23,7 @@ class Rider:
         raise NotImplementedError
 
     def after_round(self) -> None:
-        """`table` is that of a completed round, with or without this worker."""
+        """`table` is that of a completed round, with or without this worker. It may be the same as in the last call."""
         raise NotImplementedError
 
     def after_abort(self) -> None:

@@ -19,7 +19,7 @@ from kvstore.terms import Key
 from kvstore.units import SECONDS
 
 OUTLIER_FACTOR = 30.0
-"""Healthy workers' norms differ far less; `scripts/accuracy/pseudo_gradient_norms.py` measures them."""
+"""Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
 
 
 def check_outlier_factor(value: object) -> float | None:

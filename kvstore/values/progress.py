@@ -64,16 +64,19 @@ MOST_BYTES = 4096
 """The largest size of a user's state as JSON text."""
 LAST_ROUND = "gradkv/local steps"
 """An entry of `LocalSteps` that is saved with the user's state, but hidden from the user: 'ROUND STEPS'."""
+LEDGER = "gradkv/sampler"
+"""Another such entry: the ledger of `ElasticSampler`."""
+_OWN = (LAST_ROUND, LEDGER)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:
     """Return the entries that the user made."""
-    return {name: value for name, value in state.items() if name != LAST_ROUND}
+    return {name: value for name, value in state.items() if name not in _OWN}
 
 
 def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> UserState:
-    """Return `new` after `check_user_state`, with the hidden entry of `old` unless it has one."""
-    return {name: value for name, value in old.items() if name == LAST_ROUND} | check_user_state(new)
+    """Return `new` after `check_user_state`, with the hidden entries of `old` unless it has its own."""
+    return {name: value for name, value in old.items() if name in _OWN} | check_user_state(new)
 
 
 def check_user_state(state: object) -> UserState:

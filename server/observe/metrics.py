@@ -56,6 +56,8 @@ def _of_workers(history: History) -> Iterator[Metric]:
         elif worker.state not in OUT:
             states["late" if worker.age > SILENT else "live"] += 1
     yield _gauge("gradkv_workers", "Workers by state", "state", states)
+    faulty = {rank: report.left_out.times if report.left_out else 0 for rank, report in history.reports.items()}
+    yield _counter("gradkv_left_out_rounds", "Rounds that left a worker out as faulty", "worker", faulty)
     waited = {rank: report.wait_seconds for rank, report in history.reports.items()}
     yield _counter("gradkv_wait_seconds", "Time that the training script was blocked", "worker", waited)
     busy = {rank: 1 - min(waited[rank] / max(report.seconds, 1e-9), 1) for rank, report in history.reports.items()}

@@ -15,6 +15,8 @@ only worker, and the other processes are followers. Under FSDP2 every process is
 | `notices` | lets workers inform each other without waiting |
 | `checks` | verifies after a round that all workers saved a checkpoint, or edited frozen parameters |
 | `final_state` | gives all workers the same `state_dict` in `finish` |
+| `recovery` | resets optimizers and buffers after a replica was left out of a round |
+| `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `replacement` | schedulers of a worker that replaces a lost one |
 

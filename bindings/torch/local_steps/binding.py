@@ -7,6 +7,7 @@ import tempfile
 import time
 import zlib
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from os import PathLike
@@ -22,16 +23,19 @@ from kvstore.bindings.torch.edits import check_switch, fingerprint
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.exclusion import parameters_of, warn_of_late_wrapper
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
+from kvstore.bindings.torch.local_steps.recovery import recover
 from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.samples import Samples
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.local_steps.wrappers import reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ClosedError, ConfigError
+from kvstore.errors import ClosedError, ConfigError, MismatchError
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.parameters import convert_value
 from kvstore.store import KVStore
 from torch import Tensor
@@ -81,6 +85,7 @@ class LocalSteps:
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         round_deadline: float | str | timedelta | None = None,
+        outlier_factor: float | None = OUTLIER_FACTOR,
         replica_size: int | None = None,
         auto_resume: bool = True,
         exclude: Exclude = None,
@@ -112,7 +117,7 @@ class LocalSteps:
             "every": every, "sync_every": sync_every, "outer_lr": outer_lr, "outer_momentum": outer_momentum,
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
             "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
-            "round_deadline": round_deadline,
+            "round_deadline": round_deadline, "outlier_factor": outlier_factor,
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)
@@ -131,6 +136,7 @@ class LocalSteps:
         self._leader_registered: list[Any] = []
         """The objects that the leader has registered for the whole replica, if that has followers."""
         self._view: StoreView | None = None
+        self._samples: Samples | None = None
         self._wait_seconds = 0.0
         self._watch = CollectiveWatch(layout.near_ranks)
         self._warned_of_averaging = self._closed = False
@@ -175,6 +181,11 @@ class LocalSteps:
         return self._status.steps if self._worker is None else self._worker.steps
 
     @property
+    def times_left_out(self) -> int:
+        """How often this replica was faulty. It continued from the global weights, with fresh optimizer state."""
+        return self._status.times_left_out
+
+    @property
     def excluded(self) -> dict[str, Tensor]:
         """The parameters and buffers that stay on this rank, by name."""
         return dict(self._parameters.excluded)
@@ -204,6 +215,15 @@ class LocalSteps:
 
     keep = register_state
 
+    def share_samples(self, size: int, seed: int, per_step: int) -> Samples:
+        """Let the rounds divide a dataset among the replicas. Scripts use `ElasticSampler`, which calls this."""
+        replica = self._layout.replica
+        if len(set(replica.run_on_all_ranks(lambda: f"{size} {seed} {per_step}"))) > 1:
+            raise MismatchError("the processes of a replica must give ElasticSampler the same arguments")
+        self._run_on_worker(lambda worker: None if replica.position else worker.share_samples(size, seed))
+        self._samples = Samples(replica, self._worker.sample_rider if self._worker else None, per_step)
+        return self._samples
+
     def step(self) -> None:
         """Call it after each optimizer step, also one that a GradScaler skipped. Every `sync_every`th call is a round.
 
@@ -217,6 +237,8 @@ class LocalSteps:
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
+        if self._samples is not None:
+            self._samples.count_step()
         has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._registered)
         step, synchronizes = partial(Worker.step, has_registered_optimizer=has_optimizer), self._status.syncs_next
         catch_ups = self._status.catch_ups
@@ -321,6 +343,8 @@ class LocalSteps:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
         self._run_on_worker(lambda worker: worker.load_state_dict(state))
+        if self._samples is not None:
+            self._samples.after_load()
         self._unwanted_resume = False
 
     def _start_worker(self, settings: Mapping[str, Any], sync_frozen: bool, detect_edits: bool) -> None:
@@ -354,13 +378,16 @@ class LocalSteps:
             self._layout.replica.broadcast(tensors[name] for name in written if name in tensors)
 
     def _run_round(self, action: Callable[[Worker], list[str]]) -> None:
-        began = time.monotonic()
+        began, times_left_out = time.monotonic(), self.times_left_out
         try:
             if self._layout.has_followers:
                 self._average_within_replica()
                 if self._has_periodic_checkpoints:
                     per_process.collect(self._leader_registered)
-            self._run_and_broadcast(action)
+            with nullcontext() if self._samples is None else self._samples.round():
+                self._run_and_broadcast(action)
+            if self._worker is None and self.times_left_out > times_left_out:
+                recover(self._parameters)
         finally:
             self._wait_seconds += time.monotonic() - began
 
@@ -408,6 +435,8 @@ class LocalSteps:
 
     def _after_load(self) -> None:
         self._run_and_broadcast(lambda worker: worker.trained_names)
+        if self._samples is not None:
+            self._samples.after_load()
         self._unwanted_resume = False
         if self._view is not None:
             self._view.refresh()

@@ -22,12 +22,14 @@ from kvstore.bindings.torch.edits import Edits
 from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck, reconcile_frozen
 from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
+from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
+from kvstore.local_steps.sampling.rider import SampleRider
 from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.store import KVStore
 from kvstore.terms import Key
@@ -50,6 +52,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     rounds: int = 0
     catch_ups: int = 0
     byte_counts: dict[str, int] = {}
+    times_left_out: int = 0
 
 
 class Worker:
@@ -74,6 +77,8 @@ class Worker:
         except BaseException:  # a refused setting must not keep the next `LocalSteps` from the store
             self._keys.release()
             raise
+        self._local.recovery, self._times_left_out = RECOVERY, 0
+        self.sample_rider: SampleRider | None = None
         _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self._just_resumed = self._loaded_checkpoint = bool(store.joined_at)
@@ -115,12 +120,24 @@ class Worker:
         if self._byte_counts is None:
             total = self.kvstore.stats()["total"]
             self._rounds, self._byte_counts = self.kvstore.round, {name: total[name] for name in _BYTE_COUNTERS}
-        return WorkerStatus(self.steps, self._local.syncs_next, self._rounds, self._local.catch_ups, self._byte_counts)
+        return WorkerStatus(
+            self.steps,
+            self._local.syncs_next,
+            self._rounds,
+            self._local.catch_ups,
+            self._byte_counts,
+            self._times_left_out,
+        )
 
     def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> bool:
         """Return whether they may have been loaded from a checkpoint."""
         (self._excluded_state if is_excluded_state else self._registered_state).add(*stateful_objects)
         return self._loaded_checkpoint or self.kvstore.replaces
+
+    def share_samples(self, size: int, seed: int) -> None:
+        rider = SampleRider(self.kvstore, size, seed, self._local.delay / self._local.sync_every)
+        self._local.attach(rider)
+        self.sample_rider = rider
 
     def step(self, has_registered_optimizer: bool) -> list[str]:
         first_after_resume, self._just_resumed = self._just_resumed, False
@@ -141,6 +158,7 @@ class Worker:
     def finish(self) -> list[str]:
         self._prepare_round()
         self._local.finish(self._tensors())
+        self._recover_if_left_out()
         self.accept_weights()
         written = self._equalize()
         self._capture_registered_state()
@@ -153,7 +171,9 @@ class Worker:
         self._edits.watch_optimizers(None)
         del self._local  # frees its copies of the model first
         self._local = ArrayLocalSteps(self.kvstore, self._tensors(), **self._settings)
-        self._local.steps = steps
+        if self.sample_rider is not None:
+            self._local.attach(self.sample_rider)
+        self._local.steps, self._local.recovery, self._local.times_left_out = steps, RECOVERY, self._times_left_out
         record_round(self.kvstore, steps)
         self._edits.watch_optimizers(self._local.set_weights)
         self._accept_loaded_weights()
@@ -244,6 +264,7 @@ class Worker:
         self._prepare_round()
         self._frozen_check.before_round(self.steps // local.sync_every)
         local.step(self._tensors())
+        self._recover_if_left_out()
         self.accept_weights()
         if self.steps % local.sync_every == 0:
             self._edits.end_window()
@@ -251,6 +272,11 @@ class Worker:
         completed_intervals = (self.steps - local.delay) // local.sync_every
         self._checkpoint_check.after_round(completed_intervals)
         return [*self._parameters.tensors, *self._frozen_check.after_round(completed_intervals)]
+
+    def _recover_if_left_out(self) -> None:
+        if self._local.times_left_out > self._times_left_out:
+            self._times_left_out = self._local.times_left_out
+            recover(self._parameters)
 
     def _prepare_round(self) -> None:
         self._byte_counts = None

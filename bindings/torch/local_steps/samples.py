@@ -1,0 +1,85 @@
+"""One process's part of its replica's samples, behind `ElasticSampler`.
+
+All processes of a replica draw the same sequence from equal readers, and each takes every n-th sample. Only a round or
+a checkpoint changes the leader's reader in another way, and the others then copy it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import msgspec
+
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.errors import ConfigError
+from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.sampling.rider import SampleRider
+
+MAX_GROWING_STEPS = 20
+"""Prefetching has a fixed depth. A lead that grows in this many steps in a row means a wrong `samples_per_step`."""
+
+
+class Samples:
+    """`rider` is None in all processes but the leader."""
+
+    def __init__(self, replica: Replica, rider: SampleRider | None, per_step: int) -> None:
+        self._replica, self._rider, self._per_step = replica, rider, per_step
+        self._lead = 0
+        """How many indices this process has yielded beyond its steps."""
+        self._last_lead = self._growing_steps = 0
+        self._iterator: object = None
+        self._copy_from_leader()
+
+    @property
+    def epoch(self) -> int:
+        return self._reader.ledger.epoch
+
+    def indices(self) -> Iterator[int]:
+        """Yield indices without end. What an earlier iterator has prefetched comes first."""
+        self._lead = self._last_lead = 0
+        self._iterator = token = object()
+        while self._iterator is token:
+            self._lead += 1
+            yield self._reader.index((self._lead - 1) * self._replica.size + self._replica.position)
+        raise ConfigError(
+            "this iterator of ElasticSampler is out of date, because a newer one exists or a checkpoint was loaded: "
+            "iterate over the DataLoader again"
+        )
+
+    def count_step(self) -> None:
+        """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
+        lead = self._lead - self._per_step
+        self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
+        if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
+            raise ConfigError(
+                f"ElasticSampler has samples_per_step={self._per_step}, but this process draws "
+                f"{'fewer' if lead < 0 else 'more'} for each local.step(): pass its batch size times the number of "
+                "gradient accumulation steps"
+            )
+        self._lead = self._last_lead = lead
+        self._reader.draw_until(self._per_step * self._replica.size)
+        self._reader.train(self._per_step * self._replica.size)
+
+    @contextmanager
+    def round(self) -> Iterator[None]:
+        """Enclose a round. Before it, the leader's reader has to cover what any process has prefetched."""
+        self._reader.draw_until(max(self._replica.run_on_all_ranks(lambda: self._lead)) * self._replica.size)
+        try:
+            yield
+        except Exception:  # it has reached all processes, and training may continue
+            self._copy_from_leader()
+            raise
+        self._copy_from_leader()
+
+    def after_load(self) -> None:
+        self._iterator, self._lead = None, 0
+        self._copy_from_leader()
+
+    def _copy_from_leader(self) -> None:
+        if self._rider is not None:
+            self._reader = self._rider.reader
+        if self._replica.size > 1:
+            text = self._replica.leader_value(self._rider and msgspec.json.encode(self._reader).decode())
+            if self._rider is None:
+                self._reader = msgspec.json.decode(text, type=Reader)

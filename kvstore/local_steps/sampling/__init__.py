@@ -1,0 +1,9 @@
+"""Shares a dataset among workers that come and go.
+
+| file | job |
+|---|---|
+| `order` | the seeded permutation of each epoch |
+| `ledger` | what all workers agree on: how far each shard is read, and who reads it next |
+| `reader` | one worker's draws between two rounds |
+| `rider` | sends the ledger with the rounds, and keeps it in checkpoints |
+"""

@@ -1,0 +1,32 @@
+"""A seeded permutation that takes no memory: a Feistel network with cycle walking (Black and Rogaway, CT-RSA 2002).
+
+Checkpoints store positions in it, so it must never change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from functools import lru_cache
+
+_MASK = 2**64 - 1
+
+
+def shuffled(position: int, size: int, seed: int, epoch: int) -> int:
+    """Return the index at this position of an epoch's permutation of `range(size)`."""
+    half = ((size - 1).bit_length() + 1) // 2
+    low = (1 << half) - 1
+    while True:
+        left, right = position >> half, position & low
+        for key in _round_keys(seed, epoch):
+            mixed = (right ^ key) * 0x9E3779B97F4A7C15 & _MASK
+            mixed = (mixed ^ mixed >> 32) * 0xBF58476D1CE4E5B9 & _MASK
+            left, right = right, left ^ (mixed >> 32 & low)
+        position = left << half | right
+        if position < size:
+            return position
+
+
+@lru_cache(maxsize=64)
+def _round_keys(seed: int, epoch: int) -> tuple[int, ...]:
+    return struct.unpack("<4Q", hashlib.sha256(f"{seed} {epoch}".encode()).digest())

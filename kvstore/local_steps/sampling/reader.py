@@ -1,0 +1,113 @@
+"""One worker's samples: drawn from its shards, then trained on in that order, then counted by a round. Pure."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+import msgspec
+
+from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.local_steps.sampling.order import shuffled
+
+Sample: TypeAlias = tuple[int, int]
+"""A shard, and a value of its cursor."""
+
+
+class Reader(msgspec.Struct):
+    """All fields are saved in checkpoints.
+
+    Attributes:
+        cursors: the ledger's, plus the samples that this worker has trained on since.
+        drawn: the samples that it has not trained on yet, in their order.
+        ahead: those that it has trained on, but that a gap separates from the cursor.
+        next: for each shard that it may draw from, the cursor of the next draw.
+        skip: the samples that were drawn before `next` was last set, and so must not be drawn again.
+        current: the shard that it is drawing from.
+        speed: how many samples it has trained on since its last row.
+    """
+
+    ledger: Ledger
+    rank: int
+    cursors: list[int] = []
+    drawn: list[Sample] = []
+    ahead: set[Sample] = set()
+    next: dict[int, int] = {}
+    skip: set[Sample] = set()
+    current: int | None = None
+    speed: int = 0
+
+    @classmethod
+    def new(cls, ledger: Ledger, rank: int) -> Reader:
+        reader = cls(ledger, rank)
+        reader.discard_progress()
+        return reader
+
+    def index(self, place: int) -> int:
+        """Return the dataset's index of the sample at this place of `drawn`, drawing as many as that takes."""
+        self.draw_until(place + 1)
+        ledger, (shard, cursor) = self.ledger, self.drawn[place]
+        epoch, offset = divmod(cursor, ledger.length(shard))
+        return shuffled(offset * len(ledger.shards) + shard, ledger.size, ledger.seed, epoch)
+
+    def draw_until(self, count: int) -> None:
+        while len(self.drawn) < count:
+            shard = self.current = min(self.next, key=self._urgency) if self.current is None else self.current
+            sample = shard, self.next[shard]
+            self.next[shard] += 1
+            if self.next[shard] % self.ledger.length(shard) == 0:
+                self.current = None
+            if sample not in self.skip:
+                self.drawn.append(sample)
+
+    def train(self, count: int) -> None:
+        """Note a step on the first `count` drawn samples."""
+        for shard, cursor in self.drawn[:count]:
+            if cursor >= self.cursors[shard]:
+                self.ahead.add((shard, cursor))
+                self._close_gap(shard)
+        del self.drawn[:count]
+        self.speed += count
+
+    def row(self, share_in_flight: float) -> list[int]:
+        """Return this worker's row, and stop drawing from the shards that it gives up.
+
+        It keeps enough for the steps that it takes before `adopt`, which are this share of a round.
+        """
+        busy = {shard for shard, _ in (*self.drawn, *self.ahead)} & self.next.keys()
+        by_urgency, kept, supply = sorted(self.next, key=self._urgency), set(busy), 0
+        for shard in by_urgency:
+            if kept and supply >= share_in_flight * self.speed:
+                break
+            kept.add(shard)
+            supply += self.ledger.remaining(shard, self.next[shard])
+        if len(kept) == len(self.next) > len(self.ledger.shards) // self.ledger.workers:
+            # With a tiny dataset all workers would keep all shards, and those of absent ranks would stay unread.
+            kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
+        self.next, self.current = {shard: self.next[shard] for shard in sorted(kept)}, None
+        speed, self.speed = self.speed, 0
+        return self.ledger.row(self.cursors, kept, speed)
+
+    def adopt(self, ledger: Ledger) -> None:
+        """Continue with the ledger after a round."""
+        self.ledger, self.cursors = ledger, list(map(max, self.cursors, ledger.cursors))
+        self.ahead = {(shard, cursor) for shard, cursor in self.ahead if cursor >= self.cursors[shard]}
+        for shard in {shard for shard, _ in self.ahead}:
+            self._close_gap(shard)
+        self.next = {shard: self.cursors[shard] for shard, owner in enumerate(ledger.owners) if owner == self.rank}
+        self.current, self.skip = None, {*self.drawn, *self.ahead}
+        for shard in self.next:
+            while (shard, self.next[shard]) in self.skip:
+                self.next[shard] += 1
+
+    def discard_progress(self) -> None:
+        """Draw the samples again that no round has counted. Prefetched ones are still trained on."""
+        self.cursors, self.ahead = list(self.ledger.cursors), set()
+        self.adopt(self.ledger)
+
+    def _close_gap(self, shard: int) -> None:
+        while (sample := (shard, self.cursors[shard])) in self.ahead:
+            self.ahead.remove(sample)
+            self.cursors[shard] += 1
+
+    def _urgency(self, shard: int) -> tuple[int, int, int]:
+        return self.ledger.urgency(shard, self.next[shard])

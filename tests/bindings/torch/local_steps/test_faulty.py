@@ -1,0 +1,61 @@
+"""A replica that is left out of a round trains on: its optimizer and buffers are repaired too."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+
+OPTIMIZERS = {
+    "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
+    "momentum": lambda parameters: torch.optim.SGD(parameters, 0.01, momentum=0.9),
+    "adagrad": lambda parameters: torch.optim.Adagrad(parameters, 0.05),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "factor"),
+    [("adamw", float("nan")), ("adagrad", float("nan")), ("momentum", float("inf")), ("momentum", 1e6)],
+)
+def test_a_worker_with_an_unregistered_optimizer_recovers(make_job, name, factor):
+    def train(store):
+        net = torch.nn.Sequential(torch.nn.Linear(5, 16), torch.nn.BatchNorm1d(16), torch.nn.Linear(16, 1))
+        optimizer, local = OPTIMIZERS[name](net.parameters()), LocalSteps(net, 4, store)
+        generator = torch.Generator().manual_seed(store.rank)
+        for step in range(16):
+            inputs = torch.randn(16, 5, generator=generator)
+            loss = torch.nn.functional.mse_loss(net(inputs), inputs.sum(1, keepdim=True))
+            (loss * (factor if (store.rank, step) == (0, 6) else 1)).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            local.step()
+        local.finish()
+        return local.times_left_out, torch.cat([tensor.flatten() for tensor in net.state_dict().values()])
+
+    times, states = zip(*make_job(3).parallel(train), strict=True)
+    assert times == (1, 0, 0)
+    assert states[0].abs().max() < 100 and all(torch.equal(state, states[0]) for state in states)
+
+
+def test_three_replicas_of_two_processes_with_loader_processes(tmp_path, preloaded):
+    """Replica 1 gets NaN in its second round. Each of the six processes reports its samples."""
+    launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "3", "--"]
+    command = [*launch, *preloaded, str(Path(__file__).with_name("faulty_replica.py")), str(tmp_path)]
+    variables = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}
+    ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=240, check=False)
+    output = ran.stdout + ran.stderr
+    assert ran.returncode == 0 and "worker 1 was left out of a round at step 8" in output, output
+    results = [json.loads((tmp_path / f"result{rank}").read_text()) for rank in range(6)]
+    assert [result["left_out"] for result in results] == [0, 0, 1, 1, 0, 0]
+    assert len({result["weights"] for result in results}) == 1
+    for result in results[2:4]:
+        del result["seen"][4:8]
+    assert {index for result in results for step in result["seen"] for index in step} == set(range(1000))
+    early = [index for result in results for step in result["seen"][:24] for index in step]
+    assert len(set(early)) == len(early)
