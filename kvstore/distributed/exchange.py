@@ -55,10 +55,11 @@ from kvstore.network.messages import PushEntry
 from kvstore.store import Keys
 from kvstore.terms import Failure, Key
 from kvstore.values.arrays import encoder_state, steps_on
-from kvstore.values.contribution import Contribution, LeftOut, PseudoGradient
+from kvstore.values.contribution import Contribution, PseudoGradient
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import mirrored
 from kvstore.values.machine_sum import MachineSum
+from kvstore.values.magnitude import LeftOut
 
 BATCH_BYTES = 4 << 20
 """What the sending thread gets at once: large enough to fuse small keys, small enough to overlap.

@@ -24,9 +24,10 @@ from kvstore.network.wire import frame_bytes
 from kvstore.terms import Frame, Key, OnStale
 from kvstore.values.arrays import Template, current, describe, flattened, like, memory_of, sum_in_order, write_into
 from kvstore.values.chunks import chunk_count, chunk_range
-from kvstore.values.contribution import Contribution, LeftOut
+from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters, stats_of
 from kvstore.values.dtypes import DType, NDArray
+from kvstore.values.magnitude import LeftOut
 
 
 class Receiver:

@@ -11,9 +11,9 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerMachine
 from kvstore.network.report import KeyGroup, Report
 from kvstore.terms import Role
-from kvstore.values.contribution import LeftOut
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
+from kvstore.values.magnitude import LeftOut
 from kvstore.values.progress import Logged
 
 DEAREST = 0.002

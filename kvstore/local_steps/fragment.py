@@ -27,8 +27,9 @@ from kvstore.machines.handle import Handle
 from kvstore.store import KVStore
 from kvstore.terms import Key
 from kvstore.values.arrays import host_view
-from kvstore.values.contribution import MIN_WORKERS, Contribution, Magnitude, PseudoGradient, reason_for
+from kvstore.values.contribution import Contribution, PseudoGradient
 from kvstore.values.dtypes import NDArray
+from kvstore.values.magnitude import MIN_WORKERS, Magnitude, reason_for
 
 
 @dataclass

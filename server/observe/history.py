@@ -12,7 +12,7 @@ from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
 from kvstore.server.observe.shares import Spent, holding_back, spent
 from kvstore.terms import Role
-from kvstore.values.contribution import LeftOut
+from kvstore.values.magnitude import LeftOut
 
 WINDOW = 30.0
 """Current figures are means over this many seconds, or over `ROUNDS` rounds if those take longer."""

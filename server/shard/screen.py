@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.errors import KVStoreError
-from kvstore.values.contribution import MIN_WORKERS, Magnitude
+from kvstore.values.magnitude import MIN_WORKERS, Magnitude
 
 
 class Screen:

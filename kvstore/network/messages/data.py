@@ -19,7 +19,7 @@ from kvstore.terms import (
     Tagged,
     WorkerRequest,
 )
-from kvstore.values.contribution import Magnitude
+from kvstore.values.magnitude import Magnitude
 
 
 class PushEntry(Entry, frozen=True):

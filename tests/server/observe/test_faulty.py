@@ -9,7 +9,7 @@ from kvstore.server.observe.progress import Progress
 from kvstore.server.observe.view import view_of
 from kvstore.server.status.ask import JobStatus
 from kvstore.server.status.report import print_status, status_json
-from kvstore.values.contribution import LeftOut
+from kvstore.values.magnitude import LeftOut
 from tests.server.observe.job import report, status, worker
 
 

@@ -7,7 +7,7 @@ from kvstore.compression.codec import Context
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.server.shard.aggregate import Aggregate, Encoded
 from kvstore.server.shard.screen import Screen
-from kvstore.values.contribution import Magnitude
+from kvstore.values.magnitude import Magnitude
 
 
 def screen_of(norms, steps=None, workers=None):
