@@ -295,6 +295,10 @@ def huggingface_local_steps(run):
 def _huggingface(run, callback):
     import transformers
 
+    from tests.bindings.frameworks.indexed_cpu import allow_indexed_cpu
+
+    allow_indexed_cpu()
+
     class Trainer(transformers.Trainer):
         def compute_loss(self, model, inputs, **_):
             return loss(model, inputs["input"])

@@ -26,7 +26,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch.utils import _pytree as pytree
-from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 NAME = "pretend"
 
@@ -94,7 +93,7 @@ _lock = threading.Lock()
 @cache
 def install() -> Any:
     """Register the device, and return it."""
-    _setup_privateuseone_for_python_backend(NAME)
+    torch.utils.backend_registration._setup_privateuseone_for_python_backend(NAME)
     everything, aten, c10d = (torch.library.Library(space, "IMPL") for space in ("_", "aten", "c10d"))
     _libraries.extend((everything, aten, c10d))
     with warnings.catch_warnings():

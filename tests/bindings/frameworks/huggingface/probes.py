@@ -11,7 +11,10 @@ import sys
 import torch
 import torch.distributed as dist
 
+from tests.bindings.frameworks.indexed_cpu import allow_indexed_cpu
 from tests.bindings.frameworks.scenarios import run_scenarios
+
+allow_indexed_cpu()
 
 BYTES_SENT = 200
 """The offset of `tcpi_bytes_sent` and `tcpi_bytes_retrans` in Linux's `struct tcp_info`. `tcpi_bytes_acked` lags."""
