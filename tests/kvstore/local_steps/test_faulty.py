@@ -5,6 +5,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import MismatchError, NonFiniteError, ParameterError
+from kvstore.local_steps.balance import Balancer
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -117,6 +118,20 @@ def test_healthy_runs_are_bit_identical(make_job, codec, scales):
 
     on, off = (train(make_job, len(scales), update, compression_params=codec, outlier_factor=f) for f in (30, None))
     assert on[0][0].tobytes() == off[0][0].tobytes() and not any(times for _, times in on)
+
+
+def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch):
+    monkeypatch.setattr(Balancer, "rebalance", lambda self: setattr(self, "_steps_per_round", 1 if self._rank else 100))
+
+    def run(store):
+        weights = {"w": np.zeros(4, "f4")}
+        local = kvstore.LocalSteps(store, weights, 100, balance=True, compression_params=None, **AVERAGING)
+        while local.steps < 200:
+            weights["w"] += 1
+            local.step(weights)
+        return weights["w"][0], local.times_left_out, sorted(local.state_dict())
+
+    assert make_job(3, 1).parallel(run) == [(100 + 34, 0, ["checksum", "loaded", "sent", "steps", "synced"])] * 3
 
 
 def test_the_worker_reports_it(make_job):

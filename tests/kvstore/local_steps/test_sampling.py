@@ -5,9 +5,12 @@ from collections import Counter
 
 import pytest
 
+import kvstore
+from kvstore.errors import CheckpointError
 from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.order import shuffled
 from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.sampling.rider import SampleRider
 
 
 class Simulation:
@@ -136,3 +139,15 @@ def test_each_epoch_is_a_permutation(size):
 def test_the_order_depends_on_seed_and_epoch_and_never_changes():
     orders = [[shuffled(position, 10**9, *key) for position in range(2)] for key in [(0, 0), (0, 1), (1, 0)]]
     assert orders == [[353064364, 774115991], [815366381, 724247759], [140605338, 605393740]]
+
+
+def test_format_1_of_the_saved_state_is_read():
+    ledger = '{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,0,0,0],"owners":[0,0,0,0]}'
+    reader = '"rank":0,"cursors":[1,1,0,0],"drawn":[[2,0]],"ahead":[],"next":{"0":1,"1":1,"2":1,"3":0},"skip":[]'
+    state = f'{{"format":1,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader},"current":null,"speed":1}}}}'
+    rider = SampleRider(kvstore.create("local"), 4, 0, 0.0)
+    rider.load_state(state)
+    rider.reader.draw_until(3)
+    assert rider.reader.drawn == [(2, 0), (3, 0), (0, 1)]
+    with pytest.raises(CheckpointError, match="ElasticSampler"):
+        rider.load_state(state.replace('"format":1', '"format":2'))

@@ -11,6 +11,8 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.local_steps.settings import OUTLIER_FACTOR  # noqa: E402
+from scripts.tools.pseudo_gradient_norms import SCENARIOS, largest_ratio  # noqa: E402
 
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
@@ -41,6 +43,11 @@ def test_a_worker_with_an_unregistered_optimizer_recovers(make_job, name, factor
     times, states = zip(*make_job(3).parallel(train), strict=True)
     assert times == (1, 0, 0)
     assert states[0].abs().max() < 100 and all(torch.equal(state, states[0]) for state in states)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_healthy_workers_stay_far_below_the_default_factor(scenario):
+    assert 1 <= max(largest_ratio(scenario, optimizer, rounds=2) for optimizer in ("AdamW", "SGD")) < OUTLIER_FACTOR / 4
 
 
 def test_three_replicas_of_two_processes_with_loader_processes(tmp_path, preloaded):
