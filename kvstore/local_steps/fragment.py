@@ -242,7 +242,7 @@ class Fragment:
         return contribution
 
     def _exchange(self, pseudo_gradients: Mapping[Key, Any], external_updates: Mapping[Key, NDArray]) -> Handle:
-        pushed = {**pseudo_gradients, **{rider.key: rider.before_round() for rider in self.riders}}
+        pushed: dict[Key, Any] = dict(pseudo_gradients) | {rider.key: rider.before_round() for rider in self.riders}
         pulled = self.outs()
         try:
             if external_updates:

@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 _OWNER = "ElasticSampler"
 
 
-class ElasticSampler(Sampler[int]):
+class ElasticSampler(Sampler[int]):  # type: ignore[misc]
     """Replaces `DistributedSampler` in a job whose workers come and go, or differ in speed::
 
         sampler = ElasticSampler(dataset, local, samples_per_step=batch_size * accumulation_steps)
