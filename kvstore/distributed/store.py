@@ -99,7 +99,7 @@ class DistStore(KVStore):
         self._resumption = self._checkpoints.resumption
         self.participation = DistParticipation(
             self._calls, self._assigner, self._keys, self._opened, life=self._member.life,
-            replaceable=self._member.min_workers > 0, grows=False,
+            replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
