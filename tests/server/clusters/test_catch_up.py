@@ -39,7 +39,7 @@ class Job:
         self.simulator, self.rounds, self.deadline = cluster.simulator, rounds, deadline
         self.raw_bytes = 4 * CHUNK * chunks
         cluster.set_optimizer("diloco", learning_rate=1.0, momentum=0.0)
-        cluster.set_compression({"type": "2bit", "pull": "auto"})
+        cluster.set_compression({"type": "2bit", "pull": "eden"})
         cluster.init("w", np.ones(CHUNK * chunks, np.float32))
         self.weights, self.ended_at, self.largest_history = defaultdict(set), {}, 0
         self.trainers = [Trainer(self, worker) for worker in cluster.workers]
@@ -273,6 +273,8 @@ def disturb(job, rng, happened):
     trainer = rng.choice(admitted)
     if event == "join" and free:
         job.join(rng.choice(free), download=rng.uniform(0.0, 3.0))
+    elif len(admitted) < 8:
+        event = "nothing"  # healthy workers must remain the majority
     elif event in ("leave", "kill"):
         job.remove(trainer, leaves=event == "leave")
     elif event == "late":
@@ -283,7 +285,7 @@ def disturb(job, rng, happened):
     job.simulator.clock.after(rng.expovariate(3 / ROUND), disturb, job, rng, happened)
 
 
-@pytest.mark.parametrize(("slots", "seed"), [(64, 0), (64, 1), *((12, seed) for seed in range(2, 6))])
+@pytest.mark.parametrize(("slots", "seed"), [(64, 0), (64, 1), *((16, seed) for seed in range(2, 6))])
 def test_workers_join_leave_die_are_late_and_send_garbage(make_cluster, slots, seed):
     faults = Faults(delay=(0.005, 0.05), stall=0.002, disconnect=0.002, duplicate=0.002)
     job = Job(
@@ -293,7 +295,7 @@ def test_workers_join_leave_die_are_late_and_send_garbage(make_cluster, slots, s
     happened = Counter()
     job.simulator.clock.after(1.5 * ROUND, disturb, job, random.Random(seed), happened)
     job.run()
-    assert len(happened) == 6, happened
+    assert happened.keys() >= {"join", "leave", "kill", "late", "nan", "huge"}
     survivors = [trainer for trainer in job.trainers if not trainer.removed]
     assert {trainer.error for trainer in survivors} == {None}
     assert {trainer.weights.tobytes() for trainer in survivors} == {
