@@ -98,8 +98,8 @@ class DistStore(KVStore):
         )
         self._resumption = self._checkpoints.resumption
         self.participation = DistParticipation(
-            self._calls, self._assigner, self._keys, self._opened, life=self._member.life,
-            replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
+            self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
+            life=self._member.life, replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)

@@ -61,13 +61,13 @@ class Schedule:
         return max(self._announced_at[-1] + PATIENCE * min(intervals) - now, 0.0) if intervals else 0.0
 
     def overdue(self, now: float) -> Iterator[tuple[StoredKey, StoredChunk]]:
-        """Yield the chunks whose next round has had a push for `deadline` seconds. Call it at every tick."""
-        if self.deadline is None:
+        """Yield the chunks whose next round is announced, and has been open for `deadline` seconds. Call it each tick."""
+        if self.deadline is None or self.latest is None:
             return
-        before, self._open_since = self._open_since, {}
+        before, self._open_since, announced = self._open_since, {}, self.latest.by_key()
         for stored in self._keys():
             for chunk in stored.chunks.values():
-                if (JOINT, chunk.round + 1) in chunk.open:
+                if chunk.round < announced[stored.key] and (JOINT, chunk.round + 1) in chunk.open:
                     place = stored.key, chunk.index, chunk.round + 1
                     since = self._open_since[place] = before.get(place, now)
                     if now - since >= self.deadline:

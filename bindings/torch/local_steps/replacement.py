@@ -34,6 +34,7 @@ class ScheduleCatchUp:
 
     def advance_to(self, steps: int) -> None:
         """Call it after catching up, with the number of steps of the whole training."""
+        self.observe_step()
         for scheduler in self._others:
             if scheduler.last_epoch < steps:
                 log.warning(

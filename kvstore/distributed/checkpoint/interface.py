@@ -119,6 +119,9 @@ class DistCheckpoints(Checkpoints):
             self.resumption.before_push(pushed)
         self._writer.before_push(pushed, dict(self.user_state))
 
+    def skip_missed(self) -> None:
+        self._writer.skip_missed()
+
     def save(self, path: str | os.PathLike[str]) -> None:
         self._barrier()
         Saver(self._worker()).save(Path(path), dict(self.user_state))

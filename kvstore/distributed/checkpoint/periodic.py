@@ -117,6 +117,10 @@ class PeriodicWriter:
             self._last_round, self._last_time = number + 1, self._step_began
             self._announce(number + 1, busy)
 
+    def skip_missed(self) -> None:
+        """After catching up, take no checkpoint that was announced for a round which this worker has missed."""
+        self._round = max(self._round, *(key.round - 1 for key in self._worker.keys.values()))
+
     def _announce(self, number: int, busy: bool) -> None:
         """Tell all workers that a checkpoint follows this step, if this is the lowest live rank."""
         if not self._machine.member.leads:

@@ -41,6 +41,9 @@ STALLED_PASSES = 3
 POLLS, SHORTEST_POLL = 50, 0.01
 """How often the servers are asked within the time that a round may take, and the least seconds in between."""
 
+ENTRY_ATTEMPTS = 1000
+"""The servers agree after two or three, unless the keys are also pushed without an announcement."""
+
 Step: TypeAlias = Sequence[Part] | float
 """Parts to submit and wait for, or seconds to pause."""
 
@@ -106,7 +109,7 @@ def steps_to_catch_up(
         yield max(answers.wait / POLLS, SHORTEST_POLL)
         answers = yield from _ask(keys[:1], life)
 
-    while True:
+    for _ in range(ENTRY_ATTEMPTS):
         own = _latest([own, answers.position])
         rounds = answers.rounds | (own.by_key() if own else {})
         for key in keys:
@@ -116,6 +119,9 @@ def steps_to_catch_up(
             break
         if answers.position == own:  # a push has overtaken its announcement, after a lost connection
             yield SHORTEST_POLL
+    else:
+        text = f"rank {keys[0].rank} found no round at which to enter: only LocalSteps may push {listed(keys)}"
+        raise OperationTimeoutError(text, rank=keys[0].rank)
 
     for key in keys:
         key.entered, key.receiver.late = True, False
@@ -146,6 +152,7 @@ class DistParticipation(Participation):
         assigner: Assigner,
         keys: Mapping[Key, DistKey],
         locked: Callable[[], contextlib.AbstractContextManager[None]],
+        skip_checkpoints: Callable[[], None],
         *,
         life: int,
         replaceable: bool,
@@ -154,6 +161,7 @@ class DistParticipation(Participation):
         """`replaceable`: workers may join the running job. `grows`: also in addition to those that it began with."""
         self._calls, self._assigner, self._keys, self._locked = calls, assigner, keys, locked
         self._life, self._replaceable, self._grows = life, replaceable, grows
+        self._skip_checkpoints = skip_checkpoints
         self._behind = life > 0
         self._position: Position | None = None
 
@@ -165,7 +173,7 @@ class DistParticipation(Participation):
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None
     ) -> None:
-        if not keys or (deadline is None and not self._replaceable):
+        if not keys or not (deadline or self._replaceable or self._position):
             return
         with self._locked():
             known = [self._keys[name] for name in keys]
@@ -186,6 +194,7 @@ class DistParticipation(Participation):
             position = self._run(steps, keys)
             for destination in destinations:
                 destination.finish()
+            self._skip_checkpoints()
             self._assigner.enter_pushed(self._keys.values())
             self._position, self._behind = position, False
         return None if position is None else Entered(position.step, position.final)
