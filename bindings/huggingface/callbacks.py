@@ -27,6 +27,7 @@ from kvstore.bindings.huggingface.internals import TrainerRun, find_trainer, has
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
+from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
@@ -146,6 +147,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
 
     def __init__(self, every: int | None = None, *, sync_every: int | None = None, **settings: Any) -> None:
         super().__init__(LocalTraining(settings | {"every": every, "sync_every": sync_every}))
+        self._round_deadline = settings.get("round_deadline")
         self._started = False
         self._collectives: DeferredCollectives | None = None
         self._before_finish: tuple[int, Path] | None = None
@@ -172,6 +174,9 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             ConfigError: FSDP2 has no replicas.
             KVStoreError: as `kvstore.bindings.torch.LocalSteps`.
         """
+        if self._round_deadline is not None and args.world_size > 1:
+            allowed = "None for a Trainer of several processes, which take the same steps; or use gradkv launch"
+            raise refused("round_deadline", self._round_deadline, allowed)
         self._close()
         first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
         if (run := TrainerRun.find(state)) is None:
@@ -206,6 +211,9 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         if self._started:
             self._cycle.step()
         if self._run is not None:
+            if self._cycle.local.steps > state.global_step:  # this worker has joined or was late, and has caught up
+                state.global_step = self._cycle.local.steps
+                control.should_training_stop |= state.global_step >= state.max_steps
             if control.should_log or state.global_step % self._cycle.sync_every == 0:
                 self._flush()
             if control.should_training_stop:

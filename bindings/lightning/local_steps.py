@@ -22,7 +22,7 @@ from kvstore.local_steps.outer import Merge
 log = logging.getLogger("kvstore")
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
-_FIXED_SETTINGS = ("kvstore", "balance", "auto_resume")
+_FIXED_SETTINGS = ("kvstore", "balance", "round_deadline", "auto_resume")
 """Lightning runs all ranks in one process group for the same number of steps, and resumes them itself."""
 
 
@@ -36,8 +36,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         sync_every: optimizer steps between rounds. With manual optimization, each batch counts as one step.
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
         compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
-        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`, `balance` and
-            `auto_resume`.
+        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`, `balance`,
+            `round_deadline` and `auto_resume`.
 
     Raises:
         NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.

@@ -61,7 +61,7 @@ class Schedule:
         return max(self._announced_at[-1] + PATIENCE * min(intervals) - now, 0.0) if intervals else 0.0
 
     def overdue(self, now: float) -> Iterator[tuple[StoredKey, StoredChunk]]:
-        """Yield the chunks whose next round is announced, and has been open for `deadline` seconds. Call it each tick."""
+        """Yield the chunks whose next round is announced, and has been open for `deadline` seconds."""
         if self.deadline is None or self.latest is None:
             return
         before, self._open_since, announced = self._open_since, {}, self.latest.by_key()

@@ -254,6 +254,8 @@ def check_other_settings_reach_local_steps():
         LocalStepsCallback(exclud="head.*")
     with pytest.raises(ParameterError, match="no value under Lightning"):
         LocalStepsCallback(balance=True)
+    with pytest.raises(ParameterError, match="round_deadline"):
+        LocalStepsCallback(round_deadline=60)
 
 
 if __name__ == "__main__":

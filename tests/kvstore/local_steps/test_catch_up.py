@@ -11,8 +11,11 @@ import pytest
 from msgspec import structs
 
 import kvstore
+from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.checkpoint.registry import Entry
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError, ParameterError
+from tests.kvstore.conftest import wait_for_snapshot
 
 EVERY, WAIT = 4, 60.0
 SCHEDULES = [{}, {"delay": 3}, {"fragments": 2}, {"delay": 3, "fragments": 2}, {"balance": True, "fragments": 2}]
@@ -114,6 +117,33 @@ def test_deadline_does_not_complete_a_round_with_fewer_than_min_workers(make_job
     assert second.local.catch_ups == 0
 
 
+def test_periodic_checkpoint_has_the_weights_and_step_of_a_round_that_a_worker_missed(make_job, tmp_path):
+    job = make_job(2, 2, chunk_elements=4096, snapshot_dir=str(tmp_path), snapshot_every=3)
+    punctual, late = job.parallel(lambda store: Trainer(store, round_deadline=0.1))
+    expected = {name: array.copy() for name, array in punctual.train(12).weights.items()}
+    wait_for_snapshot(punctual.train(16).store)
+    late.train(16)
+    punctual.local.round_deadline = late.local.round_deadline = WAIT
+    late.store.checkpoints.register("position", Entry("position", False, np.zeros(1).copy, np.zeros(1).copy))
+    together(lambda: punctual.train(20), lambda: late.train(20))
+    wait_for_snapshot(late.store)
+    assert not list(tmp_path.glob("round-4.*")), "the late worker took the checkpoint of round 3 in round 4"
+    resumed = Trainer(make_job(1, 2, chunk_elements=4096, resume=resume_text(latest_whole(tmp_path))).stores[0])
+    assert resumed.local.steps == 12 and all(np.array_equal(resumed.weights[n], expected[n]) for n in "ab")
+
+
+def test_deadline_ends_with_the_local_steps_that_set_it(make_job):
+    job = make_job(2)
+    job.parallel(lambda store: Trainer(store, round_deadline=0.05).step())
+    first, second = job.parallel(Trainer)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(first.train, 4)
+        with pytest.raises(TimeoutError):
+            waiting.result(0.5)
+        second.train(4)
+    assert second.local.catch_ups == 0
+
+
 @each_schedule
 @pytest.mark.parametrize("lost", [0, 1])
 def test_joiner_enters_while_rounds_continue(make_job, schedule, lost):
@@ -166,7 +196,13 @@ def test_deadline_is_a_duration(given):
     assert local.round_deadline == 90.0
 
 
-@pytest.mark.parametrize("settings", [{"round_deadline": value} for value in (0, -1, "soon", float("nan"))])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"round_deadline": value} for value in (0, -1, "soon", float("nan"))),
+        {"round_deadline": 1, "compression_params": "ef21"},
+    ],
+)
 def test_wrong_deadline_is_refused(settings):
     with pytest.raises(ParameterError, match="round_deadline"):
         kvstore.LocalSteps(kvstore.create("device"), {"w": np.zeros(2)}, **settings)

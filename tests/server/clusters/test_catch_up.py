@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 import numpy as np
 import pytest
 
+from kvstore.compression.policy import RAW
 from kvstore.distributed.exchange import pull_parts, push_parts, refusals
 from kvstore.distributed.key import Destination, DistKey
 from kvstore.distributed.operation import Pull
@@ -17,7 +18,6 @@ from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import declarations
 from kvstore.distributed.startup.catch_up import position_of, steps_to_catch_up
 from kvstore.errors import NonFiniteError, OperationTimeoutError
-from kvstore.compression.policy import RAW
 from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Exited
 from kvstore.network.messages.participation import AnnouncePosition

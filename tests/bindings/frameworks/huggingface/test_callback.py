@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -64,6 +65,39 @@ def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any) ->
 def test_a_wrong_setting_is_refused_at_once(callback):
     with pytest.raises(ParameterError, match="no setting 'sync_evry'; available, closest first: sync_every"):
         callback(sync_evry=10)
+
+
+def test_a_deadline_is_refused_for_a_trainer_of_several_processes(callback):
+    with pytest.raises(ParameterError, match="round_deadline"):
+        callback(round_deadline=60).on_train_begin(SimpleNamespace(world_size=2), SimpleNamespace(), None)
+
+
+def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback, make_job, tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    stores, settings, batches = make_job(2, min_workers=1).stores, {"sync_every": 2, "round_deadline": 0.1}, []
+
+    def train_without_the_other():
+        model, local = torch.nn.Linear(1, 1), callback(kvstore=stores[0], **settings)
+        local.on_train_begin(ALONE, SimpleNamespace(), None, model=model)
+        for _ in range(12):
+            model.bias.data += 1
+            local.on_step_end(ALONE, SimpleNamespace(), None)
+        local.on_train_end(ALONE, SimpleNamespace(), None)
+        return model.bias.item()
+
+    class Late(torch.nn.Linear):
+        def forward(self, x):
+            batches.append(punctual.result(60))
+            return {"loss": super().forward(x).sum()}
+
+    arguments = TrainingArguments(tmp_path, max_steps=12, save_strategy="no", report_to=[], use_cpu=True)
+    data = [{"x": torch.ones(1)}] * 200
+    trainer = Trainer(Late(1, 1), arguments, train_dataset=data, callbacks=[callback(kvstore=stores[1], **settings)])
+    with ThreadPoolExecutor(1) as pool:
+        punctual = pool.submit(train_without_the_other)
+        trainer.train()
+    assert (len(batches), trainer.state.global_step, trainer.model.bias.item()) == (2, 12, punctual.result())
 
 
 def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp_path: Path) -> None:
