@@ -84,6 +84,7 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
             model.bias.data += 1
             local.on_step_end(ALONE, SimpleNamespace(), None)
         local.on_train_end(ALONE, SimpleNamespace(), None)
+        stores[0].close()
         return model.bias.item()
 
     class Late(torch.nn.Linear):
