@@ -33,15 +33,18 @@ class Samples:
 
     @property
     def epoch(self) -> int:
+        self._notice_store_load()
         return self._reader.ledger.epoch
 
     def indices(self) -> Iterator[int]:
         """Yield indices without end. What an earlier iterator has prefetched comes first."""
+        self._notice_store_load()
         self._lead = self._last_lead = 0
         self._iterator = token = object()
         while self._iterator is token:
             self._lead += 1
             yield self._reader.index((self._lead - 1) * self._replica.size + self._replica.position)
+            self._notice_store_load()
         raise ConfigError(
             "this iterator of ElasticSampler is out of date, because a newer one exists or a checkpoint was loaded: "
             "iterate over the DataLoader again"
@@ -49,6 +52,7 @@ class Samples:
 
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
+        self._notice_store_load()
         lead = self._lead - self._per_step
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
         if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
@@ -75,6 +79,11 @@ class Samples:
     def after_load(self) -> None:
         self._iterator, self._lead = None, 0
         self._copy_from_leader()
+
+    def _notice_store_load(self) -> None:
+        """In a replica of one process, the script may call the store's own `load`, which bypasses the binding."""
+        if self._replica.size == 1 and self._rider is not None and self._rider.reader is not self._reader:
+            self.after_load()
 
     def _copy_from_leader(self) -> None:
         if self._rider is not None:

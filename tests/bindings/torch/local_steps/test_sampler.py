@@ -179,3 +179,25 @@ def test_wrong_use_is_refused(make_job):
         ElasticSampler(range(9), local, samples_per_step=1)
     errors = make_job(2).errors(lambda store: Script(store, size=100 + store.rank))
     assert all(isinstance(error, MismatchError) and "len(dataset)" in str(error) for error in errors)
+
+
+def test_the_store_s_own_load_goes_back_to_the_saved_samples(make_job, tmp_path):
+    def run(store):
+        script = Script(store).train(10)
+        store.save(tmp_path / "saved")
+        first = script.train(24).seen[10:]
+        store.load(tmp_path / "saved")
+        script.seen, script.batches = [], None
+        return first == script.train(24).seen, store.round
+
+    assert make_job(2).parallel(run) == [(True, 6)] * 2
+
+
+def test_a_restarted_run_goes_on_with_new_samples(make_job):
+    def run(store):
+        script = Script(store).train(8)
+        script.local.restart()
+        return script.train(8).seen
+
+    seen = indices(*make_job(2).parallel(run))
+    assert len(set(seen)) == len(seen) == 32 * PER_STEP
