@@ -6,7 +6,6 @@ parameters: the existing ones among all objects of the process, later ones by a 
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Iterable
 from functools import cache
@@ -14,6 +13,7 @@ from typing import Any
 from weakref import WeakSet
 
 import torch.distributed as dist
+from kvstore.bindings.torch.instances import instances_of
 from kvstore.bindings.torch.parameters import Parameters, is_sharded
 from kvstore.bindings.torch.sharding import independent_shards
 from kvstore.errors import ConfigError
@@ -23,16 +23,6 @@ _MESH_REMEDY = (
     "Shard it within each machine only: mesh = init_device_mesh('cuda', (machines, devices), "
     "mesh_dim_names=('machines', 'devices')), then fully_shard(model, mesh=mesh['devices'])"
 )
-
-
-def instances_of(kind: type) -> list[Any]:
-    """Return the objects of a class and its subclasses.
-
-    `gc.get_objects` would also return a tuple that another thread is still building, and so crash that thread.
-    """
-    own = [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
-    subclasses: list[type] = kind.__subclasses__()
-    return own + [found for subclass in subclasses for found in instances_of(subclass)]
 
 
 @cache
