@@ -10,7 +10,7 @@ tell = wait_for = None  # of the prelude that every worker's script begins with
 
 
 def train_with_a_late_worker():
-    """Rank 1 stalls at step 7 until rank 0 is at step 25. Return the steps that it took, its rate and its model."""
+    """Rank 1 stalls at step 2 until rank 0 is at step 25. Return the steps that it took, its rate and its model."""
     import torch
 
     from kvstore.bindings.torch import LocalSteps
@@ -28,7 +28,7 @@ def train_with_a_late_worker():
             wait_for("back")
         elif rank == 1 and local.steps >= 25:
             tell("back")
-        elif (rank, local.steps) == (1, 7):
+        elif (rank, local.steps) == (1, 2):
             wait_for("ahead")
         adam.zero_grad()
         net(torch.randn(8, 64)).sin().sum().backward()
@@ -44,7 +44,7 @@ def test_late_worker_continues_at_the_step_and_rate_of_the_job(run_job, preloade
     with run_job.start(train_with_a_late_worker, python=preloaded) as job:
         result = job.finish()
     (_, rate, model), (taken, late_rate, late_model) = result.ok()
-    assert 25 in taken and not set(taken) & set(range(10, 25))
+    assert 25 in taken and not set(taken) & set(range(5, 25))
     assert rate == pytest.approx(0.01 * (1 - 0.9 * 42 / 100)) == late_rate
     assert model == late_model
     assert "worker 1 missed the round deadline of 2 s" in result.output and "rank 1 was late" in result.output
