@@ -173,7 +173,7 @@ class DistParticipation(Participation):
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None
     ) -> None:
-        if not keys or not (deadline or self._replaceable or self._position):
+        if not keys or (deadline is None and not self._replaceable):
             return
         with self._locked():
             known = [self._keys[name] for name in keys]
