@@ -6,6 +6,7 @@ parameters: the existing ones among all objects of the process, later ones by a 
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Iterable
 from functools import cache
