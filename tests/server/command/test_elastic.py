@@ -99,11 +99,11 @@ with kvstore.create("dist_sync") as kv:
 
 def test_worker_0_may_leave_before_the_first_round_without_any_restarts(commands, tmp_path):
     launcher, token = launch(commands, "-n 2 --remote-workers 2 --max-workers 3")
-    waits = "import kvstore; kv = kvstore.create('dist_sync'); print('in the job'); input()"
+    waits = "import kvstore; kv = kvstore.create('dist_sync'); print('has a store'); input()"
     first = commands.join("", token, waits)
     first.expect("starting worker 0 of up to 3")
     second = commands.join("", token, PROGRAM)
-    first.expect("in the job")
+    first.expect("^has a store")
     first.process.terminate()
     second.expect("this machine takes that rank")
     second.expect("with 0[.]")
