@@ -51,7 +51,7 @@ from kvstore.local_steps.settings import (
     deadline_seconds,
     sync_interval,
 )
-from kvstore.local_steps.step_count import record_round, steps_after
+from kvstore.local_steps.step_count import record_round, recorded_step, steps_after
 from kvstore.machines.interrupts import held
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
@@ -445,7 +445,9 @@ class LocalSteps:
         """Enter the job's rounds, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
         kv, joins, steps = self.kvstore, not self._announced, self.steps
-        before = checksum(self._global_weights().values()) if joins else None
+        # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
+        # There the step must count, or a restored schedule would be one step ahead.
+        before = checksum(self._global_weights().values()) if joins and steps == recorded_step(kv) else None
         with held():
             for fragment in self._fragments:
                 fragment.join()
@@ -467,7 +469,7 @@ class LocalSteps:
                 log.warning(
                     "rank %d was late for a round at step %d, and continues at step %d", kv.rank, steps, self.steps
                 )
-            elif self.steps == steps and before == checksum(self._global_weights().values()):
+            elif before is not None and self.steps == steps and before == checksum(self._global_weights().values()):
                 return None
             return self._reset(arrays)
 

@@ -11,7 +11,17 @@ def record_round(kv: KVStore, steps: int) -> None:
     kv.checkpoints.user_state[LAST_ROUND] = f"{kv.round} {steps}"
 
 
+def recorded_step(kv: KVStore) -> int:
+    """Return the step of the last recorded round. In a worker that has just joined, that of the last checkpoint."""
+    return _recorded(kv)[1]
+
+
+def _recorded(kv: KVStore) -> tuple[int, int]:
+    rounds, steps = str(kv.checkpoints.user_state.get(LAST_ROUND, "0 0")).split()
+    return int(rounds), int(steps)
+
+
 def steps_after(kv: KVStore, rounds: int, sync_every: int) -> int:
     """Return the step count after `rounds` rounds. Those since the last recorded one count `sync_every` steps each."""
-    recorded, steps = map(int, str(kv.checkpoints.user_state.get(LAST_ROUND, "0 0")).split())
+    recorded, steps = _recorded(kv)
     return steps if rounds == recorded else (steps // sync_every + rounds - recorded) * sync_every

@@ -180,13 +180,25 @@ def test_joiner_runs_no_round_after_the_others_have_finished(make_job, schedule,
     assert_same_end([other, joiner], other.local.steps)
 
 
-def test_joiner_starts_at_the_step_of_the_job_and_keeps_its_first_step_if_it_has_missed_nothing(make_job):
-    job = make_job(2, min_workers=2)
-    job.parallel(lambda store: Trainer(store, fragments=2).train(6))
-    joiner = Trainer(replace(job, 1), fragments=2)
-    assert joiner.local.steps == 6
+@pytest.mark.parametrize("finished", [False, True])
+def test_joiner_that_steps_before_it_checks_the_target_does_not_pass_it(make_job, finished):
+    job = make_job(2, min_workers=1)
+    other, _ = job.parallel(lambda store: Trainer(store).train(8))
+    store = replace(job, 1)
+    other.finish(12) if finished else other.train(12)
+    joiner = Trainer(store)
     joiner.step()
-    assert joiner.seen == [7]
+    assert_same_end([other.finish(12), joiner.finish(12)], 12)
+
+
+@pytest.mark.parametrize(("steps", "after_first_step"), [(1, 1), (7, 6)])
+def test_joiner_starts_at_the_last_round_and_keeps_its_first_step_only_at_step_0(make_job, steps, after_first_step):
+    job = make_job(2, min_workers=2)
+    job.parallel(lambda store: Trainer(store, fragments=2).train(steps))
+    joiner = Trainer(replace(job, 1), fragments=2)
+    assert joiner.local.steps == steps - 1
+    joiner.step()
+    assert joiner.seen == [after_first_step]
 
 
 @pytest.mark.parametrize("given", [90, "90s", "1.5 min", timedelta(seconds=90)])
