@@ -84,7 +84,8 @@ class BindingKeys:
         if self._sharing.updates or (self._sharing.released and not succeeds):
             raise ConfigError(
                 f"another binding has set an optimizer in this {self.store.type!r} store, which updates all of its "
-                "keys: give each binding a torch.optim optimizer, which runs on the worker, or its own store"
+                "keys: give each binding a torch.optim optimizer, which runs on the worker, or its own store. After "
+                "LocalSteps, even a closed one, only another LocalSteps can use the store"
             )
         count = len(self._sharing.compression)
         self.number, self.prefix = count, f"{count}/" if count else ""

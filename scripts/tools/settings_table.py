@@ -24,7 +24,8 @@ def table() -> str:
         fields = names.split(", ")
         variables = ", ".join(f"`{ENVIRONMENT[field]}`" for field in fields)
         keywords = ", ".join(f"`{keyword_of.get(field, field)}`" for field in fields)
-        values = ", ".join(f"`{defaults[field]}`" for field in fields if defaults[field] not in ("", None))
+        shown = ["none" if defaults[field] in ("", None) else f"`{defaults[field]}`" for field in fields]
+        values = "" if set(shown) == {"none"} else ", ".join(shown)
         rows.append(f"| {variables} | {keywords} | {values} | {' '.join(meaning.split())} |\n")
     return HEADER + "".join(rows)
 

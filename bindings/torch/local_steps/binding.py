@@ -21,9 +21,9 @@ from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_pro
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, CheckpointReader, CheckpointWriter
 from kvstore.bindings.torch.edits import check_switch, fingerprint
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
-from kvstore.bindings.torch.local_steps.exclusion import parameters_of, warn_of_late_wrapper
+from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
-from kvstore.bindings.torch.local_steps.recovery import recover
+from kvstore.bindings.torch.local_steps.recovery import optimizers_of, recover
 from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.samples import Samples
@@ -123,6 +123,8 @@ class LocalSteps:
         reshard(model)
         self._parameters, ddps = parameters_of(model, exclude)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
+        check_left_alone(self._parameters, ddps)
+        layout.replica.check_equal(settings | {"sync_frozen": sync_frozen})
         if balance and layout.sharded:
             raise refused("balance", balance, "False for a sharded model, whose shards must take the same steps")
         if round_deadline is not None and layout.sharded:
@@ -306,7 +308,7 @@ class LocalSteps:
         Raises:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
-        self._checkpoint(CheckpointWriter, stateful_objects).save(Path(directory))
+        self._writer(stateful_objects).save(Path(directory))
 
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
@@ -328,7 +330,7 @@ class LocalSteps:
 
         Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
         """
-        return self._checkpoint(CheckpointWriter, stateful_objects).as_dict()
+        return self._writer(stateful_objects).as_dict()
 
     def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
         """Load a result of `checkpoint_dict`, which every process passes. See `load_checkpoint`."""
@@ -414,7 +416,7 @@ class LocalSteps:
         if change := self._parameters.refresh(model):
             self._run_and_broadcast(lambda worker: worker.rebind(change))
         if self._layout.narrow_new_wrappers(self._parameters):
-            warn_of_late_wrapper(self._parameters)
+            check_late_wrapper(self._parameters)
 
     def _register(self, stateful_objects: Iterable[Any], is_excluded_state: bool = False) -> None:
         if not self._layout.has_followers:
@@ -440,6 +442,14 @@ class LocalSteps:
         self._unwanted_resume = False
         if self._view is not None:
             self._view.refresh()
+
+    def _writer(self, stateful_objects: tuple[Any, ...]) -> CheckpointWriter:
+        if not (stateful_objects or self._registered) and optimizers_of(self._parameters):
+            log.warning(
+                "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
+                "optimizer when you save and load, or call local.register_state(optimizer)"
+            )
+        return self._checkpoint(CheckpointWriter, stateful_objects)
 
     def _checkpoint(self, kind: type[C], stateful_objects: Iterable[Any]) -> C:
         self._refresh()

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
-from kvstore.bindings.torch.local_steps.wrappers import wrappers_of
+from kvstore.bindings.torch.local_steps.wrappers import ranks_of, wrappers_of
 from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors
+from kvstore.errors import ConfigError
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -32,9 +33,22 @@ def parameters_of(model: Source, exclude: Exclude) -> tuple[Parameters, list[Any
     return parameters, ddps
 
 
-def warn_of_late_wrapper(parameters: Parameters) -> None:
+def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
+    """Raise ConfigError if a DDP, once it is narrowed to its replica, would still mix an excluded parameter."""
+    for ddp in (ddp for ddp in ddps if len(ranks_of(ddp)) > 1):
+        excluded = set(map(id, parameters.excluded.values())) - set(map(id, _ignored_by([ddp])))
+        if names := [name for name, p in ddp.module.named_parameters() if p.requires_grad and id(p) in excluded]:
+            raise ConfigError(
+                f"{names[0]!r} is excluded, but DDP would still average its gradient among the {len(ranks_of(ddp))} "
+                "processes of this replica. Wrap only the shared layers in DDP, or before wrapping call "
+                f"DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, [{names[0]!r}, ...])"
+            )
+
+
+def check_late_wrapper(parameters: Parameters) -> None:
     """Call it when DDP has wrapped the model after `LocalSteps` was created."""
     ddps = wrappers_of(parameters)
+    check_left_alone(parameters, ddps)
     if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
         _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
 

@@ -18,9 +18,8 @@ def recover(parameters: Parameters) -> None:
 
     Finite state goes too: after a huge gradient, momentum would repeat the fault, and Adam would stall.
     """
-    trained = set(map(id, [*parameters.tensors.values(), *parameters.excluded.values()]))
-    for optimizer in _optimizers():
-        for parameter in [parameter for parameter in optimizer.state if id(parameter) in trained]:
+    for optimizer, with_state in optimizers_of(parameters).items():
+        for parameter in with_state:
             _reset_state(optimizer, parameter)
     if isinstance(parameters.source, torch.nn.Module):
         for module in parameters.source.modules():
@@ -29,9 +28,15 @@ def recover(parameters: Parameters) -> None:
         log.error("the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", names[0])
 
 
-def _optimizers() -> list[torch.optim.Optimizer]:
-    """Return all of this process, registered or not. Wrappers without state of their own are skipped."""
-    return [optimizer for optimizer in instances_of(torch.optim.Optimizer) if "state" in vars(optimizer)]
+def optimizers_of(parameters: Parameters) -> dict[torch.optim.Optimizer, list[torch.Tensor]]:
+    """Return the optimizers of this process, registered or not, and the parameters for which each has state."""
+    trained = set(map(id, [*parameters.tensors.values(), *parameters.excluded.values()]))
+    found = {
+        optimizer: [parameter for parameter in optimizer.state if id(parameter) in trained]
+        for optimizer in instances_of(torch.optim.Optimizer)
+        if "state" in vars(optimizer)  # a wrapper has none of its own
+    }
+    return {optimizer: with_state for optimizer, with_state in found.items() if with_state}
 
 
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:

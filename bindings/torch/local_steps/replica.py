@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
 from kvstore.checkpoint.consensus import all_gather_exchange, run_on_all_ranks
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, MismatchError
 from kvstore.launchers.process_group import new_subgroups
 from kvstore.values.dtypes import NDArray
 
@@ -45,6 +45,16 @@ class Replica:
     def run_on_all_ranks(self, action: Callable[[], Any]) -> list[Any]:
         """Call `action` in every process, and return the results, which must fit JSON. If one fails, all raise."""
         return run_on_all_ranks(action, *self.exchanges)
+
+    def check_equal(self, settings: Mapping[str, object]) -> None:
+        """Raise MismatchError unless all processes pass the same settings. The store compares only the leaders'."""
+        given = self.run_on_all_ranks(lambda: {name: _as_text(value) for name, value in settings.items()})
+        for name in settings:
+            if any(other[name] != given[0][name] for other in given):
+                values = "; ".join(
+                    f"rank {rank}: {name}={own[name]}" for rank, own in zip(self._ranks, given, strict=True)
+                )
+                raise MismatchError(f"the processes of one replica differ in a setting of LocalSteps: {values}")
 
     def leader_value(self, value: Any) -> Any:
         """Return the leader's `value`, which must fit JSON."""
@@ -108,3 +118,7 @@ class Replica:
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group
+
+
+def _as_text(value: object) -> str:
+    return str(dict(sorted(value.items())) if isinstance(value, Mapping) else value)

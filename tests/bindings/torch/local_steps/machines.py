@@ -226,6 +226,14 @@ def check_excluded():
     check_one_model(net, flat(nn.Sequential(model(0)[0], model(0)[2])))
 
 
+def check_refused_within_a_replica():
+    with pytest.raises(kvstore.ConfigError, match=r"'2\.weight' is excluded, but DDP would still average"):
+        LocalSteps(DistributedDataParallel(model(0)), exclude="2.*", **EXACT)
+    first = rank - rank % 2
+    with pytest.raises(kvstore.MismatchError, match=f"rank {first}: sync_every=5; rank {first + 1}: sync_every=6"):
+        LocalSteps(DistributedDataParallel(model(0)), sync_every=5 + rank % 2)
+
+
 def check_resized_buffers():
     net = model(0)
     net.register_buffer("ranges", torch.zeros(0))
@@ -297,6 +305,7 @@ else:
     check_fsdp()
     os.environ["NODE_RANK"] = str(rank // 2)
     check_excluded()
+    check_refused_within_a_replica()
     check_resized_buffers()
     check_one_machine(check_ddp())
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes

@@ -227,3 +227,12 @@ def test_a_framework_does_not_resume_from_the_stores_checkpoint_unawares(make_jo
 
     make_job(2, 1).parallel(first)
     assert make_job(2, 1, resume=resume_text_of(SavedFile(tmp_path / "store"))).parallel(second) == [3, 3]
+
+
+def test_a_checkpoint_without_the_inner_optimizer_gets_a_warning(tmp_path, caplog):
+    run = Run(kvstore.create("device")).train(2)
+    run.local.save_checkpoint(tmp_path / "whole", run.optimizer)
+    assert "lacks the state of the inner optimizer" not in caplog.text
+    run.local.save_checkpoint(tmp_path / "incomplete")
+    run.local.checkpoint_dict()
+    assert caplog.text.count("lacks the state of the inner optimizer") == 2
