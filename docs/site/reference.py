@@ -21,6 +21,9 @@ class Anything(type):
             raise AttributeError(name)
         return Anything(name, (), {})
 
+    def __getitem__(cls, argument: object) -> Any:
+        return cls
+
 
 def stand_in(*modules: str) -> None:
     """Let bindings be imported, for their docstrings, without the frameworks, which are large."""
