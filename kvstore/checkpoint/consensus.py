@@ -33,9 +33,12 @@ def run_on_all_ranks(action: Callable[[], Any], *exchanges: Exchange) -> list[An
             results = exchange(result, failure)
         except Exception as error:
             failure = error if failure is None else failure
-    if failure is not None:
+    if failure is None:
+        return results
+    try:
         raise failure
-    return results
+    finally:
+        del failure  # its traceback refers to this frame, and that cycle would keep the callers' arrays alive
 
 
 def all_gather_exchange(all_gather: Callable[[NDArray], Sequence[NDArray]]) -> Exchange:

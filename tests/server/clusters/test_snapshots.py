@@ -16,7 +16,6 @@ from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.errors import KVStoreError
-from kvstore.terms import Role
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]
@@ -111,7 +110,7 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     for key in ("w", "slow"):
         cluster.init(key, np.zeros(ELEMENTS, np.float32))
     calls: list[Any] = [Calls(worker) for worker in cluster.workers]
-    members = [SimpleNamespace(rank=rank, job="", holds_model=False, gone={(Role.WORKER, 0)}) for rank in range(3)]
+    members = [SimpleNamespace(rank=rank, job="", holds_model=False, leads=rank < 2) for rank in range(3)]
     machines: list[Any] = [SimpleNamespace(member=member, snapshot_rounds=()) for member in members]
     snapshots = [
         writer_of(cluster, worker, calls[worker.rank], machine=machines[worker.rank]) for worker in cluster.workers
