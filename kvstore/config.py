@@ -312,7 +312,7 @@ def _check(config: Config, gossip: bool) -> None:
         if limit and (getattr(config, name) or 0) >= limit:
             raise refused(name, f"0 to {limit - 1}, since the job has {limit}")
     if config.min_workers > max(config.num_workers, 1):
-        raise refused("min_workers", f"0 to {config.num_workers}, the number of workers")
+        raise refused("min_workers", f"0 to {config.num_workers}, the number of workers (-n of `gradkv launch`)")
     if config.root_uri and config.max_workers and (config.max_workers != config.num_workers or not config.min_workers):
         raise refused("max_workers", "0 in this job: only `gradkv launch --max-workers` starts an elastic one")
     if config.secret and len(config.secret) < SHORTEST_SECRET:

@@ -146,7 +146,7 @@ def _check_elastic_options(options: Mapping[str, Any], config: Config, over_ssh:
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
         (most < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
         (remote > initial, f"does not lift the limit of --remote-workers {remote}, which is -n {initial}"),
-        (most == initial - remote, f"leaves no slot for a joiner, since all -n {initial} workers run on this machine"),
+        (most == initial - remote, f"leaves no slot for a joiner beside the -n {initial} local workers: raise it"),
     ):
         if is_wrong:
             raise ConfigError(f"--max-workers {most} {text}")

@@ -319,7 +319,7 @@ class Supervision:
             return ""  # a gossip job has no snapshots: each worker holds a whole model
         if self._used_up:
             return self._used_up
-        if process.role is Role.SCHEDULER and code:
+        if process.role is Role.SCHEDULER and code not in (0, BEGIN_ANEW):
             return ". With --max-restarts N, it is replaced while training continues"
         if self.plan.snapshots:
             return ". With --max-restarts N, the job resumes from its last checkpoint automatically"
