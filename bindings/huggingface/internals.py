@@ -73,7 +73,7 @@ class TrainerRun(Patches):
         trainer = frames[0]["self"]
         require("transformers", trainer, *_MEMBERS)
         if uses_fsdp2(trainer.accelerator):
-            require_for_fsdp2("transformers", "4.56")
+            require_for_fsdp2("transformers", "5.3")
         for variables in frames:
             if all(name in variables for name in _VARIABLES):
                 checkpoint, trial = (variables[name] for name in _VARIABLES)

@@ -2,6 +2,8 @@
 
 import subprocess
 
+from tests.simulator.pretend_support import skip_without_pretend_device
+
 PROGRAM = """
 import pytest, torch, torch.distributed as dist
 from tests.simulator import pretend
@@ -38,6 +40,7 @@ dist.destroy_process_group()
 
 
 def test_it_computes_counts_refuses_and_communicates(preloaded, tmp_path, pytestconfig):
+    skip_without_pretend_device()
     program = tmp_path / "program.py"
     program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
     result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=100, check=False)

@@ -33,7 +33,8 @@ from torch import Tensor, nn
 
 _BROADCAST_BYTES = 2**24
 """The most bytes of one exchange. A collective's timeout covers all of it, however it progresses."""
-_DIVISORS = ("gradient_divide_factor", "reduce_scatter_divide_factor")  # in PyTorch 2.7, the latter
+_DIVISORS = ("gradient_divide_factor", "reduce_scatter_divide_factor")
+"""PyTorch 2.7 has neither, and needs none: its divisor covers only the sum within a replica."""
 
 
 def average_shards(

@@ -2,8 +2,11 @@
 
 import subprocess
 
+from tests.simulator.pretend_support import skip_without_pretend_device
+
 
 def run(preloaded, module, root):
+    skip_without_pretend_device()
     command = [*preloaded, "-m", f"tests.compression.batched.{module}"]
     result = subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=110, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -10,6 +10,7 @@ import pytest
 from kvstore.compression.copies import LazyDifference
 from kvstore.values.dtypes import DTYPES
 from kvstore.values.fingerprints import ATTEMPTS, KEYS, FirstPushes
+from tests.simulator.pretend_support import skip_without_pretend_device
 
 NOISE = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
 
@@ -73,6 +74,7 @@ assert counts.syncs == 1 and counts.bytes_to_host < 10_000, counts
 
 
 def test_the_host_waits_for_a_device_once(preloaded, tmp_path, pytestconfig):
+    skip_without_pretend_device()
     (tmp_path / "program.py").write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{ON_DEVICE}")
     done = subprocess.run([*preloaded, tmp_path / "program.py"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -19,12 +19,14 @@ from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.torch_version import TorchVersion
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from kvstore import joined
 from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
+from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 
 RANK = int(os.environ["RANK"])
@@ -92,13 +94,20 @@ def of_first_replica(tensor):
     return tensor
 
 
+def units_of(model):
+    """The names of the modules in each of FSDP2's groups, the root's last. The frameworks' versions differ in them."""
+    names = {module: name for name, module in model.named_modules()}
+    units = [tuple(map(names.get, group.modules)) for group in parameter_groups(model)]
+    return (*(unit for unit in units if unit != ("",)), ("",))
+
+
 @functools.cache
-def own_loop(method):
+def own_loop(method, units):
     """The weights after step `SAVED` and at the end, without a framework, and with a mesh of one machine."""
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("machines", "devices"))
     model = language_model()
-    for module in (*model.model.layers, model.model.embed_tokens, [model.model.norm, model.lm_head], model):
-        fully_shard(module, mesh=mesh["devices"])
+    for unit in units:
+        fully_shard([*map(model.get_submodule, unit)], mesh=mesh["devices"])
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=0)
     local = LocalSteps(model, **LOCAL) if method == "local" else None
     if not local:
@@ -149,7 +158,8 @@ def trainer_for(*callbacks, model=None, kind=FULL, name="out", fsdp=(), **option
         fsdp=True, fsdp_config={"version": 2, "state_dict_type": kind, **dict(fsdp)}, **defaults | options,
     )  # fmt: skip
     model = model or language_model()
-    trainer = InOrder(model, args, train_dataset=DATA, eval_dataset=DATA[:8], callbacks=list(callbacks))
+    with mock.patch.dict(os.environ, FSDP_STATE_DICT_TYPE=kind):  # older Trainers ignore the one in fsdp_config
+        trainer = InOrder(model, args, train_dataset=DATA, eval_dataset=DATA[:8], callbacks=list(callbacks))
     trainer.remove_callback(transformers.PrinterCallback)
     return trainer
 
@@ -165,8 +175,9 @@ def check_trainer_compresses_as_an_own_loop_and_resumes():
     options = {"average_tokens_across_devices": False, "name": "compressed"}
     trainer = trainer_for(CompressionCallback(TOPK), watch := Watch(), save_steps=SAVED, logging_steps=4, **options)
     trainer.train()
-    saved, final = own_loop("compression")
-    assert torch.equal(flat(whole(trainer.model)), final) and watch.crossed == []
+    saved, final = own_loop("compression", units_of(trainer.model))
+    assert torch.equal(flat(whole(trainer.model)), final)
+    assert watch.crossed == []
     log = trainer.state.log_history[0]
     assert log["gradkv/compression_ratio"] > 4 and log["gradkv/communication_seconds"] > 0
     assert torch.equal(saved_model("compressed/checkpoint-4", FULL), saved)
@@ -184,8 +195,9 @@ def check_trainer_takes_local_steps_as_an_own_loop_and_resumes():
     options = {"kind": SHARDED, "name": "local"}
     trainer = trainer_for(LocalStepsCallback(**LOCAL), watch := Watch(), save_steps=SAVED, **options)
     trainer.train()
-    saved, final = own_loop("local")
-    assert torch.equal(flat(whole(trainer.model)), final) and watch.crossed == []
+    saved, final = own_loop("local", units_of(trainer.model))
+    assert torch.equal(flat(whole(trainer.model)), final)
+    assert watch.crossed == []
     assert torch.equal(saved_model("local/checkpoint-4", SHARDED), of_first_replica(saved))
     assert torch.equal(saved_model("local/checkpoint-5", SHARDED), final)
     assert torch.equal(trained(LocalStepsCallback(**LOCAL), resume="local/checkpoint-4", **options), final)
@@ -199,7 +211,10 @@ def check_trainer_saves_a_tied_model_in_mixed_precision():
     model = language_model(tie_word_embeddings=True)
     options = {"bf16": True, "fsdp": {"activation_checkpointing": True}, "max_steps": 2}
     trainer = trainer_for(CompressionCallback(exempt="lm_head.*"), model=model, **options)
-    before = trainer.evaluate(DATA[:32])["eval_loss"]  # this shards the model
+    if TorchVersion(accelerate.__version__) < "1.16":  # 1.12 refuses to shard a model without its optimizer
+        before = model(tokens := TOKENS.view(-1, 8)[:32], labels=tokens).loss.item()
+    else:
+        before = trainer.evaluate(DATA[:32])["eval_loss"]  # this shards the model
     trainer.train()
     trainer.save_model("tied")
     state = whole(trainer.model)
@@ -269,7 +284,7 @@ def accelerate_equals_an_own_loop(method):
     loop = Loop(SHARDED).start(method)
     loop.accelerator.load_state(f"state-{method}")
     resumed = loop.run(SAVED, STEPS)
-    saved, final = own_loop(method)
+    saved, final = own_loop(method, units_of(loop.model))
     assert torch.equal(result, final) and torch.equal(resumed, final)
     assert torch.equal(saved_model(f"state-{method}", SHARDED), of_first_replica(saved))
     assert torch.equal(flat(load_file(f"model-{method}/model.safetensors")), final)
@@ -340,8 +355,8 @@ def check_other_misuse_is_refused():
             loop.start(method)
     trainer = trainer_for(CompressionCallback())
     with (
-        mock.patch("transformers.__version__", "4.55.0"),
-        pytest.raises(NotSupportedError, match=r"needs transformers 4\.56"),
+        mock.patch("transformers.__version__", "5.2.0"),
+        pytest.raises(NotSupportedError, match=r"needs transformers 5\.3"),
     ):
         trainer.train()
 

@@ -26,7 +26,10 @@ from kvstore.launchers.startup import TRAINING_UNFINISHED
 TOPK = {"type": "topk", "ratio": 0.05}
 TOKENS = torch.randint(64, (44, 8), generator=torch.Generator().manual_seed(0))
 DATA = [{"input_ids": row, "labels": row} for row in TOKENS]  # 11 batches on each rank
-HARD = {"gradient_accumulation_steps": 2, "max_grad_norm": 0.5, "activation_checkpointing": True}
+RECOMPUTE = next(
+    name for name in ("activation_checkpointing", "gradient_checkpointing") if hasattr(TrainingArguments, name)
+)
+HARD = {"gradient_accumulation_steps": 2, "max_grad_norm": 0.5, RECOMPUTE: True}
 
 
 def local_steps(**settings):

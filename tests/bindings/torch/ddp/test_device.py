@@ -28,6 +28,7 @@ from kvstore.compression.batched import batch  # noqa: E402
 from kvstore.compression.policy import warm_up  # noqa: E402
 from kvstore.errors import NonFiniteError  # noqa: E402
 from tests.simulator import pretend  # noqa: E402
+from tests.simulator.pretend_support import skip_without_pretend_device  # noqa: E402
 
 AUTO = {"type": "auto"}
 SHAPES = [(120, 128), (120,), (16, 8, 3, 3)]
@@ -253,6 +254,7 @@ def main(folder):
 
 
 def test_gradients_are_encoded_on_their_device(tmp_path, preloaded):
+    skip_without_pretend_device()
     environment = {name: value for name, value in os.environ.items() if name != "KVSTORE_KERNELS"}
     program = tmp_path / "program.py"
     program.write_text(

@@ -22,7 +22,7 @@ import pytest
 import torch
 import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FSDPModule, fully_shard
 from kvstore.bindings.torch import average_shards
 from kvstore.bindings.torch.ddp import fsdp
 from kvstore.bindings.torch.ddp.channel import Channel
@@ -93,7 +93,8 @@ def stack_gradients(net):
 
 def check_hsdp():
     between = mesh["machines"].get_group()
-    for divisor in (None, 8.0):
+    # The divisor of PyTorch 2.7 needs NCCL.
+    for divisor in (None, 8.0) if hasattr(FSDPModule, "set_gradient_divide_factor") else (None,):
         native, net = stack(mesh), stack(mesh, reshard_after_forward=True)
         for module in (native[0], net[0]) if divisor else ():
             module.set_force_sum_reduction_for_comms(True)

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from tests.simulator.pretend_support import skip_without_pretend_device
+
 PROGRAM = """
 import contextlib, unittest.mock, pytest, torch, kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer, comm_hook
@@ -124,7 +126,9 @@ torch.distributed.destroy_process_group()
 
 @pytest.mark.parametrize("kind", ["pretend", pytest.param("cuda", marks=pytest.mark.gpu)])
 def test_the_guard_works_and_the_stores_thread_stays_off_the_device(kind, preloaded, tmp_path, pytestconfig):
-    if kind == "cuda" and not pytest.importorskip("torch").cuda.is_available():
+    if kind == "pretend":
+        skip_without_pretend_device()
+    elif not pytest.importorskip("torch").cuda.is_available():
         pytest.skip("PyTorch has no CUDA or ROCm device")
     python = preloaded if kind == "pretend" else [sys.executable]  # CUDA does not survive a fork
     program = tmp_path / "program.py"

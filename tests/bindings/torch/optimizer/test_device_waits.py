@@ -5,6 +5,8 @@ import subprocess
 
 import pytest
 
+from tests.simulator.pretend_support import skip_without_pretend_device
+
 PROGRAM = """
 import contextlib, json, threading, numpy, torch
 import kvstore.bindings.torch.store, kvstore.compression.batched.pushes, kvstore.compression.kernels.torch.eden
@@ -64,6 +66,7 @@ print(json.dumps(found))
 
 def test_the_number_of_waits_does_not_grow_with_the_number_of_matrices(preloaded, tmp_path, pytestconfig):
     """A rank waits in each of four calls, and once to detect edits. An owner that encodes waits again in each call."""
+    skip_without_pretend_device()
     program = tmp_path / "program.py"
     program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
     result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=200, check=False)

@@ -20,6 +20,7 @@ from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E4
 from kvstore.errors import MismatchError, PeerLostError  # noqa: E402
 from tests.bindings.torch.ddp.test_device import run  # noqa: E402
 from tests.simulator import pretend  # noqa: E402
+from tests.simulator.pretend_support import skip_without_pretend_device  # noqa: E402
 
 
 @contextmanager
@@ -107,7 +108,10 @@ def shard_gradients(rank, net):
             switch(on)
             backward()
     net[2].weight.register_post_accumulate_grad_hook(lambda weight: found.append(weight.grad.to_local().clone()))
-    net[1].set_force_sum_reduction_for_comms(True)
+    if hasattr(net[1], "set_force_sum_reduction_for_comms"):
+        net[1].set_force_sum_reduction_for_comms(True)
+    else:  # in PyTorch 2.7, make backward wait for this module in another way
+        net[1].weight.register_post_accumulate_grad_hook(lambda weight: None)
     backward()
     return found
 
@@ -151,6 +155,7 @@ def main(folder, check, count):
 def test_streams_give_the_bits_of_collectives(check, count, tmp_path, preloaded):
     environment = {**os.environ, "MASTER_ADDR": "127.0.0.1", "KVSTORE_KERNELS": "numpy", "KVSTORE_DEAD_AFTER": "60"}
     if check == "check_device":
+        skip_without_pretend_device()
         del environment["KVSTORE_KERNELS"]
     program = tmp_path / "program.py"
     program.write_text(
