@@ -161,6 +161,22 @@ def run(arguments: list[str]) -> Any:
     return names
 
 
+def _let_gloo_average(dist: Any) -> None:
+    """FSDP2 needs `ReduceOp.AVG`, which NCCL has, but which the gloo of PyTorch 2.7 refuses or takes for a sum."""
+
+    def averaging(collective: Any) -> Any:
+        def call(*args: Any, **options: Any) -> Any:
+            if "op" not in options or options["op"] != dist.ReduceOp.AVG:
+                return collective(*args, **options)
+            collective(*args, **options | {"op": dist.ReduceOp.SUM})
+            (args[0] if args else options["output"]).div_(dist.get_world_size(options.get("group")))
+            return None
+
+        return call
+
+    dist.all_reduce, dist.reduce_scatter_tensor = averaging(dist.all_reduce), averaging(dist.reduce_scatter_tensor)
+
+
 def _run(arguments: list[str]) -> Any:
     import random
 
@@ -173,6 +189,8 @@ def _run(arguments: list[str]) -> Any:
     torch.default_generator.manual_seed(seed)
     if lightning := sys.modules.get("lightning.fabric.utilities.rank_zero"):  # it reads the rank when it is imported
         lightning.rank_zero_only.rank = lightning._get_rank() or 0
+    if torch.__version__ < "2.8":
+        _let_gloo_average(torch.distributed)
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         return runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import nn
 
-from kvstore.bindings.accelerate import internals
+from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -83,6 +83,8 @@ class Extension:
                     )
 
     def _restore(self, directory: Path) -> None:
+        if self.count(Compressor):
+            checks.check_compression_resumes(self._accelerator)
         for cycle in self.cycles.values():
             cycle.restore(directory, steps=0, strict=False)
 

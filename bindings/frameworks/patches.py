@@ -24,11 +24,11 @@ def require(package: str, owner: Any, *members: str) -> None:
             raise changed(package, f"{type(owner).__name__}.{member}") from None
 
 
-def require_for_fsdp2(package: str, oldest: str) -> None:
-    """Raise NotSupportedError if an imported package is older than this version."""
+def require_for_fsdp2(package: str, oldest: str, use: str = "FSDP2") -> None:
+    """Raise NotSupportedError if an imported package is older than the version that this use needs."""
     if (found := TorchVersion(sys.modules[package].__version__)) < oldest:
         raise NotSupportedError(
-            f"gradkv needs {package} {oldest} or later for FSDP2, but {found} is installed: pip install -U {package}"
+            f"gradkv needs {package} {oldest} or later for {use}, but {found} is installed: pip install -U {package}"
         )
 
 

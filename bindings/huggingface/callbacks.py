@@ -122,6 +122,8 @@ class CompressionCallback(_Callback[Compressor]):
         if has_callback(trainer, LocalStepsCallback):
             raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")
         checks.check_compression(trainer.accelerator, trainer.model_wrapped)
+        if run.resumed_from is not None:
+            checks.check_compression_resumes(trainer.accelerator)
         if self._cycle.start(Training(trainer.model_wrapped, args.device, checks.LAUNCH)):
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)

@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from kvstore.errors import ConfigError
+import torch
+import torch.distributed as dist
+from kvstore.errors import ConfigError, NotSupportedError
 from torch import nn
 
 
@@ -26,6 +28,25 @@ def parameter_groups(model: object) -> dict[Any, tuple[str, Any]]:
             for group in filter(None, groups):
                 found.setdefault(group, (name, module))
     return found
+
+
+def check_averaging(model: object) -> None:
+    """Raise NotSupportedError if FSDP2 would sum a replica's gradients instead of averaging them. All ranks call it.
+
+    In PyTorch 2.7, gloo's reduce-scatter ignores the operation that it is given.
+    """
+    group = next((group for group in parameter_groups(model) if group.mesh_info.shard_mesh_dim is not None), None)
+    if group is None or f"{group.device.type}:gloo" not in dist.get_backend_config(group.mesh_info.shard_process_group):
+        return
+    shards = group.mesh_info.shard_process_group
+    mean, ones = torch.empty(1, device=group.device), torch.ones(shards.size(), device=group.device)
+    reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+    reduce_scatter(mean, ones, op=dist.ReduceOp.AVG, group=shards)
+    if round(mean.item()) != 1:
+        raise NotSupportedError(
+            f"with gloo in PyTorch {torch.__version__}, FSDP2 sums the gradients of a replica's {shards.size()} "
+            "processes instead of averaging them: pip install -U torch, or use NCCL"
+        )
 
 
 def stop_replicating(group: Any) -> int:

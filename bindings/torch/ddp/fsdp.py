@@ -25,7 +25,7 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel, finish
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.parameters import refused
-from kvstore.bindings.torch.sharding import parameter_groups, stop_replicating
+from kvstore.bindings.torch.sharding import check_averaging, parameter_groups, stop_replicating
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError
@@ -65,6 +65,7 @@ def average_shards(
 
     Raises:
         ParameterError: nothing in `model` was sharded, or `process_group` mixes shards.
+        NotSupportedError: FSDP2 does not average with this backend and version of PyTorch.
         ConfigError: the model has another all-reduce hook. Else as `codec_hook`.
     """
     sharded = parameter_groups(model)
@@ -77,6 +78,7 @@ def average_shards(
         module.reshard()  # after a forward pass, a module may still show its unsharded parameters
     names = Names(model, exempt)
     process_group = _replicas([group.mesh_info for group in sharded], process_group)
+    check_averaging(model)
     channel, machine = connect(process_group, next(iter(sharded)).device)
     reducer = Reducer(policy, channel.rank, channel.world_size, machine, names.exempt)
     reducer.connect_by(lambda: channel)

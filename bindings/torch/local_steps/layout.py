@@ -27,6 +27,7 @@ from kvstore import joined, store_name
 from kvstore.bindings.torch.local_steps import wrappers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.sharding import check_averaging
 from kvstore.bindings.torch.store import Store, open_store
 from kvstore.checkpoint.consensus import run_on_all_ranks
 from kvstore.checkpoint.layouts import find_checkpoint
@@ -94,6 +95,7 @@ class Layout:
         self._seen_wrappers: WeakSet[Any] = WeakSet()
         self._narrowed_wrappers: WeakSet[Any] = WeakSet()
         shards = wrappers.sharding_ranks(parameters)
+        check_averaging(parameters.source)
         if not ddps and (replica_size or 1) not in (1, len(shards)):
             raise refused("replica_size", replica_size, "None, since no DDP wraps the model: wrap it first")
         self.rank, self.processes = rank_and_size() or (0, 1)

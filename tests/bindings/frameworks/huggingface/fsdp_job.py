@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin, ParallelismConfig, PartialState
-from accelerate.state import AcceleratorState
+from accelerate.state import AcceleratorState, GradientState
 from peft import LoraConfig, get_peft_model
 from probes import run_checks, same_on_all_ranks, warnings_logged
 from safetensors.torch import load_file
@@ -34,6 +34,8 @@ STEPS, SAVED, RATE, CLIP = 5, 4, 0.01, 0.5
 TOPK = {"type": "topk", "ratio": 0.05}
 LOCAL = {"sync_every": 3, "outer_lr": 0.7, "outer_momentum": 0.9}
 FULL, SHARDED = "FULL_STATE_DICT", "SHARDED_STATE_DICT"
+OLD_ACCELERATE = TorchVersion(accelerate.__version__) < "1.16"
+OLD_TRAINER = TorchVersion(transformers.__version__) < "5.4"
 SETTING = r"ParallelismConfig\(dp_replicate_size=2, dp_shard_size=2\)"
 TOKENS = torch.randint(63, (STEPS, 2, 4, 2, 8), generator=torch.Generator().manual_seed(0))
 """By step, accumulated batch and rank."""
@@ -149,13 +151,20 @@ class InOrder(Trainer):
     def _get_train_sampler(self, *args):
         return torch.utils.data.SequentialSampler(DATA)
 
+    def get_batch_samples(self, *args):
+        batches, tokens = super().get_batch_samples(*args)
+        if OLD_TRAINER:  # it counts each row's first token too, and then divides by the number of batches again
+            tokens = tokens * 7 // 8 // len(batches)
+        return batches, tokens
+
 
 def trainer_for(*callbacks, model=None, kind=FULL, name="out", fsdp=(), **options):
     defaults = {"max_steps": STEPS, "save_strategy": "steps" if "save_steps" in options else "no"}
     args = TrainingArguments(
         name, per_device_train_batch_size=2, gradient_accumulation_steps=2, max_grad_norm=CLIP, optim="adamw_torch",
         learning_rate=RATE, lr_scheduler_type="constant", use_cpu=True, disable_tqdm=True, report_to=[],
-        fsdp=True, fsdp_config={"version": 2, "state_dict_type": kind, **dict(fsdp)}, **defaults | options,
+        fsdp="full_shard auto_wrap" if OLD_TRAINER and "activation_checkpointing" in fsdp else True,
+        fsdp_config={"version": 2, "state_dict_type": kind, **dict(fsdp)}, **defaults | options,
     )  # fmt: skip
     model = model or language_model()
     with mock.patch.dict(os.environ, FSDP_STATE_DICT_TYPE=kind):  # older Trainers ignore the one in fsdp_config
@@ -211,7 +220,7 @@ def check_trainer_saves_a_tied_model_in_mixed_precision():
     model = language_model(tie_word_embeddings=True)
     options = {"bf16": True, "fsdp": {"activation_checkpointing": True}, "max_steps": 2}
     trainer = trainer_for(CompressionCallback(exempt="lm_head.*"), model=model, **options)
-    if TorchVersion(accelerate.__version__) < "1.16":  # 1.12 refuses to shard a model without its optimizer
+    if OLD_ACCELERATE:  # 1.12 refuses to shard a model without its optimizer
         before = model(tokens := TOKENS.view(-1, 8)[:32], labels=tokens).loss.item()
     else:
         before = trainer.evaluate(DATA[:32])["eval_loss"]  # this shards the model
@@ -239,6 +248,7 @@ class Loop:
 
     def __init__(self, kind=FULL, mesh=(2, 2)):
         AcceleratorState._reset_state(reset_partial_state=True)
+        GradientState._reset_state()  # an earlier Trainer may have left it at the end of a data loader
         plugin = FullyShardedDataParallelPlugin(
             fsdp_version=2, state_dict_type=kind, auto_wrap_policy="transformer_based_wrap"
         )
@@ -276,17 +286,19 @@ class Loop:
 
 
 def accelerate_equals_an_own_loop(method):
-    loop = Loop(SHARDED).start(method)
+    kind = FULL if OLD_ACCELERATE and method == "compression" else SHARDED
+    loop = Loop(kind).start(method)
     loop.run(0, SAVED)
     loop.accelerator.save_state(f"state-{method}")
     result = loop.run(SAVED, STEPS)
     loop.accelerator.save_model(loop.model, f"model-{method}")
-    loop = Loop(SHARDED).start(method)
+    loop = Loop(kind).start(method)
     loop.accelerator.load_state(f"state-{method}")
     resumed = loop.run(SAVED, STEPS)
     saved, final = own_loop(method, units_of(loop.model))
-    assert torch.equal(result, final) and torch.equal(resumed, final)
-    assert torch.equal(saved_model(f"state-{method}", SHARDED), of_first_replica(saved))
+    assert torch.equal(result, final), (result - final).abs().max()
+    assert torch.equal(resumed, final), (resumed - final).abs().max()
+    assert torch.equal(saved_model(f"state-{method}", kind), of_first_replica(saved))
     assert torch.equal(flat(load_file(f"model-{method}/model.safetensors")), final)
 
 
@@ -296,6 +308,18 @@ def check_accelerate_compresses_as_an_own_loop_and_resumes():
 
 def check_accelerate_takes_local_steps_as_an_own_loop_and_resumes():
     accelerate_equals_an_own_loop("local")
+
+
+def check_an_accelerate_that_loses_the_optimizer_state_is_refused():
+    options = {"kind": SHARDED, "name": "lossy", "max_steps": 1}
+    trained(CompressionCallback(TOPK), save_steps=1, **options)
+    too_old = r"needs accelerate 1\.16 or later for FSDP2's optimizer state"
+    with mock.patch.object(accelerate, "__version__", "1.12.0"):
+        with pytest.raises(NotSupportedError, match=too_old):
+            trained(CompressionCallback(TOPK), resume="lossy/checkpoint-1", **options)
+        loop = Loop(SHARDED).start("compression")
+        with pytest.raises(NotSupportedError, match=too_old):
+            loop.accelerator.load_state("lossy/checkpoint-1")
 
 
 def check_a_checkpoint_of_ddp_resumes_without_the_state_of_compression():

@@ -245,7 +245,7 @@ def test_a_lost_rank_is_reported(stage):
 def test_a_rank_that_does_not_take_part_times_out():
     ranks = Ranks(2)
     ranks.mean(drawn(2))
-    ranks.channels[0].backend.backend.set_timeout(timedelta(seconds=0.05))
+    ranks.channels[0].backend.backend._set_default_timeout(timedelta(seconds=0.05))
     assert isinstance(ranks.submit(0, drawn(1)[0])[1].exception(), OperationTimeoutError)
 
 

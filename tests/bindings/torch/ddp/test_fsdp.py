@@ -23,10 +23,10 @@ import torch
 import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
-from kvstore.bindings.torch import average_shards
+from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.ddp import fsdp
 from kvstore.bindings.torch.ddp.channel import Channel
-from kvstore.errors import ParameterError
+from kvstore.errors import NotSupportedError, ParameterError
 
 def model(seed):
     torch.manual_seed(seed)
@@ -136,6 +136,14 @@ def check_broadcast_in_bounded_exchanges():
         average_shards(net)
     assert max(sizes) <= 200 and torch.equal(net[0].weight.full_tensor(), model(0)[0].weight)
 
+def check_a_backend_that_only_sums_is_refused():
+    def summing(output, input, op, group):
+        output.fill_(group.size())
+    for start in (lambda net: average_shards(net, mesh["machines"].get_group()), LocalSteps):
+        with mock.patch.object(torch.distributed, "reduce_scatter_single", summing, create=True):
+            with pytest.raises(NotSupportedError, match="sums the gradients of a replica's 2 processes"):
+                start(stack(mesh["devices"]))
+
 torch.set_num_threads(1)
 rank = sum((1 << bit) * (os.fork() == 0) for bit in range(2))
 os.environ["GROUP_RANK"] = str(rank // 2)
@@ -155,6 +163,7 @@ for codec in ({"type": "fp16"}, {"type": "auto"}):
     found[codec["type"]] = [error, *(float(weight.double().sum()) for weight in weights)]
 check_options()
 check_hsdp()
+check_a_backend_that_only_sums_is_refused()
 check_replicas_within_machines()
 check_backward_goes_on()
 check_broadcast_in_bounded_exchanges()

@@ -25,7 +25,8 @@ def odd_model(unused=False):
     class Odd(torch.nn.Module):
         def __init__(self):
             super().__init__()
-            for dtype in ("float32", "bfloat16", "float16", "float64", "complex64"):
+            complex_types = () if torch.__version__ < "2.8" else ("complex64",)  # there, DDP fails on them over gloo
+            for dtype in ("float32", "bfloat16", "float16", "float64", *complex_types):
                 setattr(self, f"of_{dtype}", torch.nn.Parameter(torch.ones(40, 64, dtype=getattr(torch, dtype))))
             self.kernel = torch.nn.Parameter(torch.ones(32, 8, 3, 3).to(memory_format=torch.channels_last))
             self.transposed = torch.nn.Parameter(torch.ones(64, 40).T)

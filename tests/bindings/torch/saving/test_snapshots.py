@@ -151,6 +151,7 @@ def test_the_mean_is_that_of_the_workers_that_are_left(make_job: Any, way: str) 
     assert make_job(3, min_workers=1).parallel(work) == [(-2, 2), (-2, 2), None]
 
 
+@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # the SequentialLR of PyTorch 2.7 passes it itself
 @pytest.mark.parametrize("case", ["OneCycleLR", "milestones", "plateau", "moving average", "itself", "batch size"])
 def test_what_else_a_script_has_goes_on(make_job: Any, tmp_path: Path, case: str) -> None:
     import torch
