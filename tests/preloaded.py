@@ -161,8 +161,10 @@ def run(arguments: list[str]) -> Any:
     return names
 
 
-def _let_gloo_average(dist: Any) -> None:
-    """FSDP2 needs `ReduceOp.AVG`, which NCCL has, but which the gloo of PyTorch 2.7 refuses or takes for a sum."""
+def _let_fsdp2_run_on_cpus(torch: Any) -> None:
+    """Add what PyTorch 2.7 has only for GPUs: events, and `ReduceOp.AVG`, which gloo refuses or takes for a sum."""
+    dist = torch.distributed
+    torch.cpu.Stream.record_event = lambda stream: torch.cpu.Event()
 
     def averaging(collective: Any) -> Any:
         def call(*args: Any, **options: Any) -> Any:
@@ -190,7 +192,7 @@ def _run(arguments: list[str]) -> Any:
     if lightning := sys.modules.get("lightning.fabric.utilities.rank_zero"):  # it reads the rank when it is imported
         lightning.rank_zero_only.rank = lightning._get_rank() or 0
     if torch.__version__ < "2.8":
-        _let_gloo_average(torch.distributed)
+        _let_fsdp2_run_on_cpus(torch)
     if arguments[0] == "-m":
         sys.argv = arguments[1:]
         return runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)

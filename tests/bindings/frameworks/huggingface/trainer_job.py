@@ -263,7 +263,7 @@ def check_local_steps_have_no_collective_between_rounds():
         assert trainer.state.num_input_tokens_seen == 10 * 2 * 2 * 2 * 8 and trainer.args.average_tokens_across_devices
         assert watch.logs[0]["num_input_tokens_seen"] == 8 * 2 * 2 * 2 * 8
         if not isinstance(model, Small):
-            assert watch.sent < 10 * 4 * len(watch.weights[0]) / 25  # DDP sends the model in each step
+            assert watch.sent < 10 * 4 * len(watch.weights[0]) / 25, watch.sent  # DDP sends the model in each step
             assert 8 < trainer.state.log_history[0]["gradkv/compression_ratio"] < 16
 
 
