@@ -318,8 +318,9 @@ def check_an_accelerate_that_loses_the_optimizer_state_is_refused():
         with pytest.raises(NotSupportedError, match=too_old):
             trained(CompressionCallback(TOPK), resume="lossy/checkpoint-1", **options)
         loop = Loop(SHARDED).start("compression")
+        loop.accelerator.save_state("lossy-state")
         with pytest.raises(NotSupportedError, match=too_old):
-            loop.accelerator.load_state("lossy/checkpoint-1")
+            loop.accelerator.load_state("lossy-state")
 
 
 def check_a_checkpoint_of_ddp_resumes_without_the_state_of_compression():
