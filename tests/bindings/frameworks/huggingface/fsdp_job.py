@@ -318,7 +318,9 @@ def check_an_accelerate_that_loses_the_optimizer_state_is_refused():
         with pytest.raises(NotSupportedError, match=too_old):
             trained(CompressionCallback(TOPK), resume="lossy/checkpoint-1", **options)
         loop = Loop(SHARDED).start("compression")
+        loop.run(0, 1)
         loop.accelerator.save_state("lossy-state")
+        loop = Loop(SHARDED).start("compression")
         with pytest.raises(NotSupportedError, match=too_old):
             loop.accelerator.load_state("lossy-state")
 
