@@ -86,7 +86,10 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
     groups, world = distributed_c10d._world.pg_map, group.WORLD
     before, config = groups[world], read_config(os.environ, ())
     seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # rank 0 may be busy, as before any collective
-    groups[world] = before[0], Rendezvous("new_subgroups", None, seconds).store
+    rendezvous = Rendezvous("new_subgroups", None, seconds)
+    # Creating a group blocks in the store. Without `Store.clone`, rank 0 could then not answer a late rank.
+    rendezvous.values(range(world.size()), seconds)
+    groups[world] = before[0], rendezvous.store
     try:
         return new_subgroups_by_enumeration([list(members) for members in ranks], timeout, backend)[0]
     finally:

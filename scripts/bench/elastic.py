@@ -41,7 +41,7 @@ from scripts.bench.network import FIRST, PROFILES, Hosts, Network, execute, host
 CHANGES = ("join", "garbage", "leave", "kill", "join")
 """They repeat in this order, which ends with as many workers as it begins with."""
 FIRST_CHANGE = 2
-PATIENCE = 600.0
+REPORT_TIMEOUT = 600.0
 """Seconds without a report of any worker after which the benchmark gives up."""
 GRADKV = (sys.executable, "-m", "kvstore.server")
 
@@ -124,7 +124,7 @@ class Job:
             worker.tell()
         while any(worker.loss is None for worker in self._present if worker.rounds or not worker.released_after):
             self._take_report()
-        if code := self._launcher.wait(PATIENCE):
+        if code := self._launcher.wait(REPORT_TIMEOUT):
             raise click.ClickException(f"gradkv launch exited with code {code}")
         return self._result
 
@@ -144,9 +144,9 @@ class Job:
 
     def _take_report(self) -> None:
         try:
-            worker, now, report = self._reports.get(timeout=PATIENCE)
+            worker, now, report = self._reports.get(timeout=REPORT_TIMEOUT)
         except queue.Empty:
-            raise click.ClickException(f"no worker has reported for {PATIENCE:g} s") from None
+            raise click.ClickException(f"no worker has reported for {REPORT_TIMEOUT:g} s") from None
         if report is None:
             if worker.rank < 0 or (worker in self._present and worker.loss is None and worker.process.wait()):
                 raise click.ClickException("a worker failed; its error is above")
