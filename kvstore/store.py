@@ -59,8 +59,12 @@ class KVStore(BaseStore):
     _on_change: Callable[[tuple[int, ...]], object] | None = None
     _extrapolated: frozenset[Key] = frozenset()
     _checkpoints: Checkpoints | None = None
-    participation = Participation()
-    """The interface through which `LocalSteps` catches up with rounds that this worker has missed."""
+    _participation = Participation()
+
+    @property
+    def participation(self) -> Participation:
+        """The interface through which `LocalSteps` catches up with rounds that this worker has missed."""
+        return self._participation
 
     @property
     def checkpoints(self) -> Checkpoints:

@@ -97,7 +97,7 @@ class DistStore(KVStore):
             config, machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
         self._resumption = self._checkpoints.resumption
-        self.participation = DistParticipation(
+        self._participation = DistParticipation(
             self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
             life=self._member.life, replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip

@@ -41,6 +41,6 @@ class Participation:
         Returns None if no worker has taken a step yet.
 
         Raises:
-            OperationTimeoutError: this worker joins a job with `max_workers`, and its link is too slow to catch up.
+            JoinError: this worker joins a job with `max_workers`, and its link is too slow to catch up.
         """
         return None

@@ -25,7 +25,7 @@ from kvstore.distributed.key import Destination, DistKey, listed
 from kvstore.distributed.operation import Part, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import Assigner, declarations
-from kvstore.errors import OperationTimeoutError
+from kvstore.errors import JoinError
 from kvstore.machines.interrupts import interruptible
 from kvstore.network.messages import Declared
 from kvstore.network.messages.participation import AnnouncePosition, Position
@@ -75,7 +75,7 @@ def steps_to_catch_up(
 
     Args:
         own: the last position that this worker has announced. It cannot enter before that.
-        optional: the job was not planned with this worker. If its link is too slow, it raises OperationTimeoutError
+        optional: the job was not planned with this worker. If its link is too slow, it raises JoinError
             instead of slowing the others down.
     """
     keys = [destination.key for destination in destinations]
@@ -100,7 +100,7 @@ def steps_to_catch_up(
                 f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or a larger sync_every"
             )
             if optional:
-                raise OperationTimeoutError(text, rank=keys[0].rank)
+                raise JoinError(text, rank=keys[0].rank)
             log.warning("%s. It enters anyway, so rounds will wait for it", text)
             break
 
@@ -121,7 +121,7 @@ def steps_to_catch_up(
             yield SHORTEST_POLL
     else:
         text = f"rank {keys[0].rank} found no round at which to enter: only LocalSteps may push {listed(keys)}"
-        raise OperationTimeoutError(text, rank=keys[0].rank)
+        raise JoinError(text, rank=keys[0].rank)
 
     for key in keys:
         key.entered, key.receiver.late = True, False

@@ -143,7 +143,7 @@ def test_the_default_codec_is_called_auto_where_it_was_asked_for(text):
         lambda: make_spec("lion"),
         lambda: make_spec("adam", amsgrad=True),
         lambda: make_spec("sgd", beta1=0.9),
-        lambda: read_config({}, (), max_workers=2),
+        lambda: read_config({}, (), num_threads=2),
     ],
 )
 def test_a_different_thing_is_not_proposed_as_a_correction(mistake):

@@ -14,6 +14,7 @@ from kvstore.network import messages
 from kvstore.network.messages import Ack, Barrier, Message, Pull, Register
 from kvstore.network.messages import gossip as gossip_messages
 from kvstore.network.messages.gossip import Outcome, RoundEnd, Speed
+from kvstore.network.messages.participation import Position
 from kvstore.network.wire import Wire
 from kvstore.terms import PatientRequest, Role, Tagged, WorkerRequest
 
@@ -30,7 +31,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         least = -(2**31) if kind.ge is None else kind.ge
         return st.integers(least, min(2**62, 2**62 if kind.le is None else kind.le))
     if isinstance(kind, inspect.FloatType):
-        return st.floats(0 if kind.ge is not None else None, allow_nan=False, allow_infinity=kind.ge is None)
+        least = kind.gt if kind.ge is None else kind.ge
+        return st.floats(least, exclude_min=kind.gt is not None, allow_nan=False, allow_infinity=least is None)
     if isinstance(kind, (inspect.ListType, inspect.VarTupleType)):
         items = st.lists(values(kind.item_type), max_size=3)
         return items.map(tuple) if isinstance(kind, inspect.VarTupleType) else items
@@ -38,6 +40,13 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
         return st.tuples(*[values(item) for item in kind.item_types])
     if isinstance(kind, inspect.DictType):
         return st.dictionaries(values(kind.key_type), values(kind.value_type), max_size=3)
+    if isinstance(kind, inspect.StructType) and kind.cls is Position:  # it has one round for each key
+        fields = {field.name: values(field.type) for field in kind.fields}
+        return (
+            st.fixed_dictionaries(fields)
+            .filter(lambda f: len(f["keys"]) == len(f["rounds"]))
+            .map(lambda f: Position(**f))
+        )
     if isinstance(kind, inspect.StructType):
         return st.builds(kind.cls, **{field.name: values(field.type) for field in kind.fields})
     if isinstance(kind, inspect.EnumType):

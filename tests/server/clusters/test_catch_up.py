@@ -17,7 +17,7 @@ from kvstore.distributed.operation import Pull
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import declarations
 from kvstore.distributed.startup.catch_up import position_of, steps_to_catch_up
-from kvstore.errors import NonFiniteError, OperationTimeoutError
+from kvstore.errors import JoinError, NonFiniteError
 from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Exited
 from kvstore.network.messages.participation import AnnouncePosition
@@ -91,8 +91,8 @@ class Trainer:
             raise operation.error
         try:
             step = next(self._program)
-        except (StopIteration, OperationTimeoutError) as end:
-            self.ended, self.error = True, end if isinstance(end, OperationTimeoutError) else None
+        except (StopIteration, JoinError) as end:
+            self.ended, self.error = True, end if isinstance(end, JoinError) else None
             return
         clock = self.job.simulator.clock
         if isinstance(step, float):
