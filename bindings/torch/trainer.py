@@ -135,9 +135,9 @@ class Trainer:
             self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
             self._registered_state.after_load(replicas.loaded)
 
-    def register_state(self, *holders: Any) -> None:
+    def register_state(self, *stateful_objects: Any) -> None:
         """Include more objects in checkpoints, such as a scheduler. See `DistributedOptimizer.register_state`."""
-        self._registered_state.add(*holders)
+        self._registered_state.add(*stateful_objects)
 
     keep = register_state
 

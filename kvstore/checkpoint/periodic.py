@@ -82,9 +82,6 @@ class PeriodicCheckpoint(NamedTuple):
         return f"the checkpoint of round {self.round} in {self.folder}"
 
 
-Snapshot = PeriodicCheckpoint  # TEMPORARY
-
-
 class HeldChunk(NamedTuple):
     """A chunk as a server held it: elements from `start` on of a key of this `shape`, after `step` updates.
 

@@ -103,13 +103,13 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     def wrapped(self) -> torch.optim.Optimizer:
         return self._stepping.optimizer
 
-    def register_state(self, *holders: Any) -> None:
+    def register_state(self, *stateful_objects: Any) -> None:
         """Include more in checkpoints than parameters, optimizer and scaler: `optimizer.register_state(net, schedule)`.
 
         It takes any object with `state_dict` and `load_state_dict`; for the trained module, it adds only the buffers.
         All ranks make the same call before the first step. In a resumed job, all load the state of one rank.
         """
-        self._stepping.registered_state.add(*holders)
+        self._stepping.registered_state.add(*stateful_objects)
 
     keep = register_state
 

@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from kvstore import __version__
-from kvstore.checkpoint.periodic import Snapshot, write_part
+from kvstore.checkpoint.periodic import PeriodicCheckpoint, write_part
 from kvstore.config import ENVIRONMENT, Config, TransportName
 from kvstore.errors import KVStoreError
 from kvstore.server import cli as cli_module
@@ -294,7 +294,7 @@ def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:
 @pytest.mark.parametrize(("code", "kept"), [(0, False), (130, False), (1, True)])
 def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_path, monkeypatch) -> None:
     def job(plan: Plan) -> int:
-        write_part(Snapshot(Path(plan.snapshots), 100, "00000000", 1), 0, [], {}, {})
+        write_part(PeriodicCheckpoint(Path(plan.snapshots), 100, "00000000", 1), 0, [], {}, {})
         return code
 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -305,7 +305,7 @@ def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_pat
 
 
 def test_a_server_started_by_hand_refuses_the_checkpoints_of_another_job(tmp_path: Path) -> None:
-    write_part(Snapshot(tmp_path, 100, "00000000", 1), 0, [], {}, {})
+    write_part(PeriodicCheckpoint(tmp_path, 100, "00000000", 1), 0, [], {}, {})
     assert "holds a checkpoint of round 100" in clean(run("server", **JOB, KVSTORE_CHECKPOINT_DIR=str(tmp_path)), 2)
 
 
