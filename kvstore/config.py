@@ -311,7 +311,7 @@ def _check(config: Config, gossip: bool) -> None:
     for name, limit in (("worker_id", config.num_workers), ("server_id", config.num_servers)):
         if limit and (getattr(config, name) or 0) >= limit:
             raise refused(name, f"0 to {limit - 1}, since the job has {limit}")
-    if config.min_workers > max(config.num_workers, 1):
+    if 0 < config.num_workers < config.min_workers:  # torchrun, Slurm and Ray supply the number later
         raise refused("min_workers", f"0 to {config.num_workers}, the number of workers (-n of `gradkv launch`)")
     if config.root_uri and config.max_workers and (config.max_workers != config.num_workers or not config.min_workers):
         raise refused("max_workers", "0 in this job: only `gradkv launch --max-workers` starts an elastic one")

@@ -188,3 +188,9 @@ def test_busy_workers_get_the_timeout_of_the_process_group(preloaded, tmp_path):
     )
     done = subprocess.run([*preloaded, tmp_path / "program.py"], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines()[-1] == "86400.0 None"
+
+
+def test_min_workers_may_be_set_before_a_launcher_has_supplied_the_number_of_workers():
+    assert read_config({"KVSTORE_MIN_WORKERS": "2"}, ()).min_workers == 2
+    with pytest.raises(ConfigError, match="allowed: 0 to 1, the number of workers"):
+        read_config({"KVSTORE_MIN_WORKERS": "2", "DMLC_NUM_WORKER": "1"}, ())
