@@ -42,6 +42,8 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(GC_THRESHOLD)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
+        path = str(config.rootpath), os.environ.get("PYTHONPATH")  # the tests' programs import from `tests` too
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         stack = ExitStack()
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
