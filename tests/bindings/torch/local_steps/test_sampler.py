@@ -89,8 +89,10 @@ def test_a_joiner_continues_from_the_ledger(make_job):
     joiner = Script(replace(job, 1))
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda script: script.train(80), [first, joiner]))
-    seen = indices(first.seen, lost.seen, joiner.seen)
+    discarded, *counted = joiner.seen  # its first step only catches up
+    seen = indices(first.seen, lost.seen, counted)
     assert len(set(seen)) == len(seen) == 160 * PER_STEP
+    assert set(discarded) <= set(seen)
 
 
 def test_the_samples_of_a_late_worker_are_drawn_again(make_job):
