@@ -20,7 +20,7 @@ from kvstore.server.observe.requests import PAGE, respond
 from kvstore.server.observe.view import view_of
 from kvstore.server.observe.web import MOST, Address, Observer
 from tests.server.observe.job import diverged, history
-from tests.server.observe.test_metrics import five_rounds
+from tests.server.observe.test_metrics import NO_PROXY, five_rounds, read
 
 BROWSER = shutil.which("chromium") or shutil.which("chromium-browser")
 needs_browser = pytest.mark.skipif(BROWSER is None, reason="no chromium: apt-get install chromium")
@@ -47,6 +47,9 @@ def test_the_page_follows_a_job(tmp_path: Path) -> None:
         try:
             observer.start()
             observer.look(five_rounds)
+            metrics = f"http://127.0.0.1:{address.listener.getsockname()[1]}/metrics"
+            while read(NO_PROXY.open(metrics, timeout=30).read())["gradkv_rounds_total",] != 5:
+                pass  # until the observer's thread has added the status to its history
             shown = browse(address.url, tmp_path)
         finally:
             observer.close()
