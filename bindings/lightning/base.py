@@ -24,7 +24,7 @@ USE_DDP = "use Trainer(strategy='ddp') with several devices or nodes"
 Cycle = TypeVar("Cycle", bound=LifeCycle)
 
 
-class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]
+class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # Lightning is not read by mypy
     """Translates the events of `Trainer.fit` into calls of a life cycle.
 
     It starts in `on_train_start`. By then Lightning has wrapped the model and restored its optimizers, and the Tuner,

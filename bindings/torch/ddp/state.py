@@ -9,7 +9,7 @@ The format holds only what `torch.load` accepts by default:
     parameters   name -> {shape, round, cuts: [[elements, owner, rail], ...]}; equal on all ranks
     memory       piece -> {name: tensor}: residuals, momentum and the codec's own state; differs between ranks
 
-A state of another layout is cut anew. Until a parameter's next round it has no cuts, and 'name/whole' holds its
+A state of another layout is repartitioned. Until a parameter's next round it has no cuts, and 'name/whole' holds its
 residual and momentum as this rank's terms of the mean over ranks. Version 1 has flat layouts, and no rails.
 """
 

@@ -14,7 +14,7 @@ from torch.utils.data import Sampler
 _OWNER = "ElasticSampler"
 
 
-class ElasticSampler(Sampler[int]):  # type: ignore[misc]
+class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read by mypy
     """Replaces `DistributedSampler` in a job whose workers come and go, or differ in speed::
 
         sampler = ElasticSampler(dataset, local, samples_per_step=batch_size * accumulation_steps)
@@ -27,7 +27,7 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]
     No two processes draw the same sample in an epoch. Samples of a worker that left, was late or was faulty are drawn
     again, unless a round has counted them. The checkpoints of `local` include it.
 
-    It is endless and has no length: each epoch is shuffled anew and follows the last. Every process creates it at the
+    It is endless and has no length: each epoch is reshuffled and follows the last. Every process creates it at the
     same point, before the first step. A new iterator continues after the last step.
     """
 
@@ -51,7 +51,7 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]
 
     @property
     def epoch(self) -> int:
-        """The number of epochs that the job has completed. It rises in a round, on all workers alike."""
+        """The number of epochs that the job has completed. It rises in the same round on all workers."""
         return self._samples.epoch
 
     def __iter__(self) -> Iterator[int]:

@@ -117,7 +117,7 @@ class Cache(_caching.FunctionCache):  # type: ignore[misc]
             _warn_once(self.cache_path, getattr(error, "strerror", None) or type(error).__name__)
 
 
-class _Compilations(_event.Listener):  # type: ignore[misc]
+class _Compilations(_event.Listener):  # type: ignore[misc]  # numba has no types
     """numba tells it of each function that it compiles, and not of those that it loads."""
 
     def on_start(self, event: Any) -> None:

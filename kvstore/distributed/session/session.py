@@ -13,8 +13,8 @@ and it ends when its last part is done, or with the first error. There are three
 
 A push. Say that a worker pushes round 7 of key 'w', which has two chunks on two servers. The caller's thread encodes
 one chunk after the other (`exchange`) and hands them over, a few megabytes at a time, to the worker's thread,
-which calls `submit` here. So some chunks travel while others are encoded. The session puts each chunk into the `Lane`
-of its server. A lane limits the bytes that are under way, so a chunk may have to wait there for credit, and small
+which calls `submit` here. So some chunks are sent while others are encoded. The session puts each chunk into the `Lane`
+of its server. A lane limits the bytes that are in flight, so a chunk may have to wait there for credit, and small
 chunks share a message. The server acknowledges the message by its sequence number when it has it, whether or not the
 other workers have pushed round 7, as long as they are not far behind. The acknowledgement returns the credit, and the
 part is done.
@@ -30,7 +30,7 @@ preceded it. Pushes never wait for pulls of other chunks, so workers that use di
 other.
 
 Failures. Nothing is repeated because an answer is slow: messages are lost only with their connection. The connection is
-then opened anew, which drops what was queued for it, and what is unanswered there is sent again. Servers apply each
+then reopened, which drops what was queued for it, and what is unanswered there is sent again. Servers apply each
 push once, and ask by `Again` for one that came too early to be kept. A deadline ends the wait of the caller, but not
 the delivery of its pushes, because the other workers wait for these rounds.
 
