@@ -31,9 +31,9 @@ import numpy as np
 
 from kvstore import create as create_store
 from kvstore.errors import ArrayError, ParameterError
-from kvstore.parameters import wrong_parameter
+from kvstore.shared_types import Key
 from kvstore.store import KVStore, Updater
-from kvstore.terms import Key
+from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import is_array
 from kvstore.values.keys import check_key
 

@@ -23,7 +23,7 @@ from kvstore import create as create_store
 from kvstore.errors import ArrayError, NotSupportedError
 from kvstore.optimizer.schedules import Schedule, make_schedule
 from kvstore.optimizer.spec import OptimizerSpec, make_spec, own_names
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.rows import RowSparse
 
 

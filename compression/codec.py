@@ -21,9 +21,9 @@ import numpy as np
 
 from kvstore.compat.names import moved_member
 from kvstore.errors import ParameterError
-from kvstore.parameters import convert_value, fields_of, wrong_parameter
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.units import ELEMENTS
+from kvstore.validation import convert_value, fields_of, wrong_parameter
 
 Array: TypeAlias = Any
 """A NumPy or CuPy array, of the same library as the gradient."""

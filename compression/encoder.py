@@ -44,8 +44,8 @@ from kvstore.compression.kernels.threads import MOST, in_order, in_parallel
 from kvstore.compression.registry import codec_named, feedback_enabled, make_codec
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import ArrayError, CheckpointError, NonFiniteError
-from kvstore.parameters import FLOAT32_MAX
-from kvstore.terms import Key
+from kvstore.shared_types import Key
+from kvstore.validation import FLOAT32_MAX
 
 _RAW = NoneCodec()
 _TOGETHER = 2 * MOST  # chunks that are encoded before the first of them is handed on

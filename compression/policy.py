@@ -31,7 +31,7 @@ from kvstore.compression.registry import (
 )
 from kvstore.compression.sent_share import SentWatch
 from kvstore.errors import ConfigError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 FLOATS = frozenset({"float16", "bfloat16", "float32", "float64"})
 """Dtypes that codecs take; all others travel raw."""

@@ -20,7 +20,7 @@ import msgspec
 
 from kvstore.compression.codec import Codec, Params, parameter_error
 from kvstore.errors import ConfigError, ParameterError, UnknownNameError, nearest_first
-from kvstore.parameters import canonical, convert_parameters, did_you_mean, given_twice, read_boolean
+from kvstore.validation import canonical, convert_parameters, did_you_mean, given_twice, read_boolean
 
 ENTRY_POINTS = "gradkv.codecs"
 

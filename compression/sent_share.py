@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from kvstore.compression.codec import Array, Codec, Context, Params, Payload, Scaled
 from kvstore.compression.codecs.twobit import threshold_for
 from kvstore.compression.conversions import as_float32, norm, on_host
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 if TYPE_CHECKING:
     from kvstore.compression.encoder import Prepared

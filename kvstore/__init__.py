@@ -48,7 +48,7 @@ from kvstore.factory import STORES, create
 from kvstore.factory import StoreName as StoreName
 from kvstore.factory import joined as joined
 from kvstore.factory import store_name as store_name
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 from kvstore.store import BaseStore as BaseStore
 from kvstore.store import KVStore
 

@@ -6,8 +6,8 @@ import json
 from collections.abc import Mapping
 
 from kvstore.errors import MismatchError
+from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
-from kvstore.terms import SETTINGS_TOPIC
 
 
 def agree_on_settings(kv: KVStore, algorithm: str, settings: Mapping[str, object]) -> None:

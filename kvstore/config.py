@@ -17,9 +17,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.parameters import canonical, convert_parameters, did_you_mean, read_boolean, wrong_parameter
-from kvstore.terms import Limits, OnStale, Role
+from kvstore.shared_types import Limits, OnStale, Role
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
+from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, wrong_parameter
 
 log = logging.getLogger("kvstore")
 LONGEST = 1e9

@@ -18,8 +18,8 @@ from kvstore.errors import (
     nearest_first,
     public,
 )
+from kvstore.shared_types import Role
 from kvstore.store import BaseStore, KVStore
-from kvstore.terms import Role
 
 if TYPE_CHECKING:
     from kvstore.gossip.store import GossipStore

@@ -34,8 +34,8 @@ from kvstore.agreement import agree_on_settings
 from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import parse_params
-from kvstore.parameters import convert_value, wrong_parameter
 from kvstore.store import KVStore
+from kvstore.validation import convert_value, wrong_parameter
 
 Values: TypeAlias = dict[str, NDArray[Any]]
 """One array per parameter, float32 or float64."""

@@ -32,9 +32,9 @@ from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
 from kvstore.errors import NotSupportedError, public
-from kvstore.machines.handle import Handle, done_at_once
-from kvstore.parameters import canonical, wrong_parameter
-from kvstore.terms import Key, Role
+from kvstore.runtime.handle import Handle, done_at_once
+from kvstore.shared_types import Key, Role
+from kvstore.validation import canonical, wrong_parameter
 from kvstore.values.participation import Participation
 from kvstore.values.progress import UserState, replaced_user_state, without_own
 

@@ -33,7 +33,7 @@ from kvstore.config import (
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
 from kvstore.server.tables import command_name, remark
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.units import SECONDS
 
 INTERRUPTED = 130

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvstore.terms import Number
+from kvstore.shared_types import Number
 
 if TYPE_CHECKING:
     from rich.console import Console

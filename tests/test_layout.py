@@ -23,7 +23,7 @@ PRODUCT = ("kvstore", *COMPONENTS)
 
 # An import of the key (anywhere in a module, lazy ones included) is allowed in these files and folders only.
 OWNERS: dict[str, tuple[str, ...]] = {
-    "zmq": tuple(f"kvstore/network/{name}.py" for name in ("connections", "security", "zmq")),
+    "zmq": tuple(f"kvstore/network/{name}.py" for name in ("zmq_monitor", "security", "zmq")),
     "cffi": ("bindings/c_api/",),
     "cupy": ("compression/kernels/cuda/device.py", "kvstore/values/arrays.py"),
     "torch": (
@@ -42,13 +42,13 @@ OWNERS: dict[str, tuple[str, ...]] = {
 
 LAYERS = (
     ("errors",),
-    ("terms", "units"),
-    ("parameters",),
+    ("shared_types", "units"),
+    ("validation",),
     ("config",),
     ("compression",),
     ("values",),
     ("network",),
-    ("machines",),
+    ("runtime",),
     ("optimizer",),
     ("checkpoint",),
     ("base",),

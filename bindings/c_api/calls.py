@@ -21,8 +21,8 @@ from kvstore.bindings.c_api.ndarray import address, array_of, ffi, forget, handl
 from kvstore.bindings.flat import reported
 from kvstore.config import role_in
 from kvstore.errors import ParameterError
-from kvstore.parameters import wrong_parameter
-from kvstore.terms import Key, Role
+from kvstore.shared_types import Key, Role
+from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 
 NODES = {1: Role.SCHEDULER, 2: Role.SERVER, 4: Role.WORKER}

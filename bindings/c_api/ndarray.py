@@ -12,7 +12,7 @@ from cffi import FFI
 
 from kvstore.bindings.flat import numbers
 from kvstore.errors import ArrayError, NotSupportedError, ParameterError
-from kvstore.parameters import wrong_parameter
+from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import DTYPES, NDArray
 
 CPU = 1

@@ -18,8 +18,8 @@ from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
 from kvstore.bindings.torch.store import FLAGS, BindingKeys, skips_step
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
-from kvstore.machines.handle import Handle, without_frames
-from kvstore.machines.interrupts import held
+from kvstore.runtime.handle import Handle, without_frames
+from kvstore.runtime.interrupts import held
 from kvstore.store import KVStore
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary

@@ -8,9 +8,9 @@ from typing import Any
 from kvstore.compression.batched.transfers import copy_to_device, host_like, to_host
 from kvstore.distributed.hierarchy.all_reduce import Hierarchy
 from kvstore.distributed.store import DistStore
-from kvstore.machines.delivery import Deliveries
-from kvstore.machines.handle import Handle
-from kvstore.terms import Key
+from kvstore.runtime.delivery import Deliveries
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import Key
 from kvstore.values.arrays import torch_tensor
 from kvstore.values.dtypes import NDArray
 from torch import Tensor

@@ -25,9 +25,9 @@ from kvstore.distributed.hierarchy.all_reduce import Hierarchy, find_hierarchy
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.launchers.process_group import node_name
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import BROADCAST, Key
 from kvstore.store import BaseStore, KVStore
-from kvstore.terms import BROADCAST, Key
 from kvstore.values.rows import RowSparse
 from kvstore.values.seeded import SeededTable
 from torch import Tensor

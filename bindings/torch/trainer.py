@@ -30,8 +30,8 @@ from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec, own_names
-from kvstore.parameters import convert_value
 from kvstore.store import KVStore
+from kvstore.validation import convert_value
 
 Optimizer: TypeAlias = str | torch.optim.Optimizer | type[torch.optim.Optimizer]
 

@@ -23,7 +23,7 @@ from kvstore.compression.kernels.torch.eden import EdenKernels, Streams
 from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, flattened, joined, upload
 from kvstore.compression.kernels.torch.twobit import TwoBitKernels
 from kvstore.compression.registry import make_codec
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _ASSUMPTIONS: ContextVar[list[tuple[BalancedCoder, Tensor]] | None] = ContextVar("assumptions", default=None)
 

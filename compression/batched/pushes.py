@@ -30,8 +30,8 @@ from kvstore.compression.encoder import EncodedOnDevice, KeyEncoder, Prepared
 from kvstore.compression.kernels.torch.tensors import as_bytes, joined, upload
 from kvstore.compression.registry import feedback_enabled
 from kvstore.compression.sent_share import weighed_sample
-from kvstore.parameters import FLOAT32_MAX
-from kvstore.terms import Key
+from kvstore.shared_types import Key
+from kvstore.validation import FLOAT32_MAX
 
 _UNCOMPRESSED = NoneParams()
 _PLANS = 256

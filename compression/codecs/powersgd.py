@@ -23,7 +23,7 @@ from kvstore.compression.conversions import moved_to, on_host
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.philox import Purpose, stream_key, words
 from kvstore.compression.payloads import payload_bytes, payload_error, payload_integer, payload_number
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _PIECE = 32768  # elements that `add` decodes at once
 _SLACK = 1.01  # columns of P are of length 1 up to rounding

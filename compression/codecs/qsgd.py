@@ -41,7 +41,7 @@ from kvstore.compression.payloads import (
     share_of_codes,
     write_into,
 )
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _MOST_BUCKET = 2**31
 _MOST_BITS = 2**34  # of a payload

@@ -27,7 +27,7 @@ from kvstore.compression.codecs.sparse import VALUE_DTYPES, FusedSparse, Sent, S
 from kvstore.compression.conversions import moved_to
 from kvstore.compression.kernels.philox import Purpose, stream_key, words
 from kvstore.compression.payloads import payload_error, payload_integer
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 
 class RandomKParams(SparseParams, frozen=True, tag="randomk"):

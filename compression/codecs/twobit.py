@@ -43,7 +43,7 @@ from kvstore.compression.payloads import (
     share_of_codes,
     write_into,
 )
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _SMALLEST = float(np.finfo(np.float32).tiny)
 

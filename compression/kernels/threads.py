@@ -24,7 +24,7 @@ from typing import Annotated, Any, TypeAlias, TypeVar
 from msgspec import Meta
 
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.parameters import convert_value
+from kvstore.validation import convert_value
 
 T = TypeVar("T")
 RunTasks: TypeAlias = Callable[[Sequence[Callable[[], Any]]], list[Any]]

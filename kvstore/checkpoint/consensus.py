@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 
 from kvstore.errors import CheckpointError, MismatchError
-from kvstore.terms import Failure
+from kvstore.shared_types import Failure
 from kvstore.values.dtypes import NDArray
 
 Exchange: TypeAlias = Callable[[Any, Exception | None], list[Any]]

@@ -36,7 +36,7 @@ from msgspec import Meta
 from numpy.typing import NDArray
 
 from kvstore.errors import ArrayError, CheckpointError
-from kvstore.terms import Count, Frame, Key
+from kvstore.shared_types import Count, Frame, Key
 from kvstore.values.dtypes import DTYPES, accumulator
 from kvstore.values.state import INCREMENTS, MASTER, OPTIMIZER, RESIDUAL, UNSENT, VALUE, Arrays
 from kvstore.values.streamed import Streamed

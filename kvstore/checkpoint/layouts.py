@@ -24,7 +24,7 @@ import numpy as np
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_checkpoint, read_header, rename
 from kvstore.checkpoint.periodic import CHUNKS, PeriodicCheckpoint, latest_whole
 from kvstore.errors import CheckpointError
-from kvstore.terms import BROADCAST, Key
+from kvstore.shared_types import BROADCAST, Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.state import SERVER_INCREMENTS, UNSENT, VALUE
 

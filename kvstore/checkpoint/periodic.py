@@ -27,7 +27,7 @@ import msgspec
 
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, SavedTable, read_checkpoint, read_header, write_checkpoint
 from kvstore.errors import CheckpointError, ConfigError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.progress import UserState, check_user_state
 from kvstore.values.rows import width_of
 from kvstore.values.state import MASTER, VALUE, Arrays, joined

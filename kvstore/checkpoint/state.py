@@ -22,7 +22,7 @@ from kvstore.checkpoint.layouts import SavedFile, Source, is_scratch
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, ParameterError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.dtypes import DType, NDArray, accumulator, is_float
 from kvstore.values.keys import keys_of
 from kvstore.values.state import MASTER, OPTIMIZER, VALUE, below, prefixed

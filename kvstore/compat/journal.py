@@ -8,7 +8,7 @@ from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.network.messages import Register
 from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, Known
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -21,17 +21,21 @@ MODULES = {
     "kvstore.distributed.saving.chunk_states": "kvstore.distributed.checkpoint.server_state",
     "kvstore.distributed.saving.resume": "kvstore.distributed.checkpoint.resume",
     "kvstore.distributed.saving.snapshots": "kvstore.distributed.checkpoint.periodic",
+    "kvstore.machines.handle": "kvstore.runtime.handle",
+    "kvstore.machines.trace": "kvstore.runtime.trace",
     "kvstore.optimizer.jumps": "kvstore.local_steps.external_updates",
     "kvstore.optimizer.local_steps": "kvstore.local_steps.diloco",
     "kvstore.optimizer.outer": "kvstore.local_steps.outer",
     "kvstore.optimizer.pace": "kvstore.local_steps.balance",
     "kvstore.optimizer.qsvrg": "kvstore.qsvrg",
+    "kvstore.parameters": "kvstore.validation",
     "kvstore.server.shard.saving.snapshot": "kvstore.server.shard.checkpoint.periodic",
     "kvstore.server.shard.saving.state": "kvstore.server.shard.checkpoint.chunk_state",
     "kvstore.server.shard.snapshot": "kvstore.server.shard.checkpoint.periodic",
     "kvstore.server.shard.state": "kvstore.server.shard.checkpoint.chunk_state",
+    "kvstore.terms": "kvstore.shared_types",
 }
-PACKAGES = ("kvstore.dist", "kvstore.distributed.saving", "kvstore.server.shard.saving")
+PACKAGES = ("kvstore.dist", "kvstore.distributed.saving", "kvstore.machines", "kvstore.server.shard.saving")
 """Packages that exist only as the parents of some of `MODULES`."""
 MEMBERS = {
     "kvstore.compression.codec": {

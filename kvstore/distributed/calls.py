@@ -15,10 +15,10 @@ from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Request, pushed_bytes
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.machines.handle import Handle
-from kvstore.machines.interrupts import held, interruptible, postpone
-from kvstore.machines.thread import AtExit
-from kvstore.machines.transfer import Transfer
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.interrupts import held, interruptible, postpone
+from kvstore.runtime.thread import AtExit
+from kvstore.runtime.transfer import Transfer
 
 log = logging.getLogger("kvstore")
 

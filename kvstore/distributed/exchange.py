@@ -14,7 +14,8 @@ two workers push key 'w', and rank 0 has NaN in round 7:
     gets the value of round 8                         raises the error of round 7, `heard` = 8
                                                       pull: `told` = 8, gets the value of round 8
 
-Servers keep the reasons of void rounds, and answer a pull with that of the first one after `told` (`Updates.why_void`),
+Servers keep the reasons of void rounds, and answer a pull with that of the first one after `told`
+(`Updates.why_aborted`),
 so each rank is told of it once. `DistKey.pull_entry` reckons `told` as max(heard, min(asked, round - 1)):
 
 - `asked` is the round that the latest pull was for. Its answer told of every void round up to then. A pull of the same
@@ -49,11 +50,11 @@ from kvstore.distributed.operation import Operation, Part, Pull, Push
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import RowDestination, RowPush
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, to_wire
-from kvstore.machines.handle import Handle
-from kvstore.machines.trace import ENCODE, Trace
 from kvstore.network.messages import PushEntry
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.trace import ENCODE, Trace
+from kvstore.shared_types import Failure, Key
 from kvstore.store import Keys
-from kvstore.terms import Failure, Key
 from kvstore.values.arrays import encoder_state, steps_on
 from kvstore.values.contribution import Contribution, PseudoGradient
 from kvstore.values.dtypes import is_float
@@ -432,7 +433,7 @@ class Rounds:
         return operation.handle
 
     def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
-        def note_void_round(error: KVStoreError) -> None:
+        def note_aborted_round(error: KVStoreError) -> None:
             if error.round is not None:
                 for key, number in rounds.items():
                     key.heard = max(key.heard, number)
@@ -442,7 +443,7 @@ class Rounds:
             for key in rounds:
                 key.counters.wait_seconds += seconds / len(rounds)
 
-        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=note_void_round)
+        operation = self._calls.begin(f"{what} of {listed([*rounds])}", parts, finish=finish, failed=note_aborted_round)
         operation.handle.on_waited = count_wait
         return operation
 

@@ -21,7 +21,7 @@ from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
 from kvstore.network.messages import ChunkEntry, KeyEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame, Key, OnStale
+from kvstore.shared_types import Frame, Key, OnStale
 from kvstore.values.arrays import Template, current, describe, flattened, like, memory_of, sum_in_order, write_into
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.contribution import Contribution

@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from kvstore.distributed.key import Receiver
 from kvstore.errors import KVStoreError
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import Send, server_address
 from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.state_machine import Send, server_address
+from kvstore.shared_types import Frame
 from kvstore.values.contribution import Contribution
 from kvstore.values.counters import Counters
 

@@ -1,4 +1,4 @@
-"""What a worker of a job with servers tells of itself with its signs of life, from counters that it has anyway."""
+"""What a worker of a job with servers tells of itself with its heartbeats, from counters that it has anyway."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 
 from kvstore.compression.sent_share import share_of
 from kvstore.distributed.key import DistKey
-from kvstore.distributed.worker import WorkerMachine
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.report import KeyGroup, Report
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
@@ -23,7 +23,7 @@ DEAREST = 0.002
 class Reporter:
     """Makes the reports of one worker, in the worker's thread."""
 
-    def __init__(self, keys: Callable[[], Sequence[DistKey]], logged: Logged, machine: WorkerMachine) -> None:
+    def __init__(self, keys: Callable[[], Sequence[DistKey]], logged: Logged, machine: WorkerStateMachine) -> None:
         self._keys = keys
         self._logged = logged
         self._machine = machine

@@ -10,7 +10,6 @@ from kvstore.compression.policy import CompressionPolicy, policy_from_json, poli
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import ConfigError
-from kvstore.machines.machine import SCHEDULER, server_address
 from kvstore.network.messages import (
     Agree,
     AskStatus,
@@ -24,7 +23,8 @@ from kvstore.network.messages import (
 from kvstore.network.messages.broadcast import HeldEntry
 from kvstore.optimizer.spec import OptimizerSpec, find_optimizer, spec_from_json, spec_to_json
 from kvstore.optimizer.table import is_elementwise
-from kvstore.terms import Key, Role
+from kvstore.runtime.state_machine import SCHEDULER, server_address
+from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import Template
 
 log = logging.getLogger("kvstore")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from kvstore.machines.member import Member
+from kvstore.runtime.member import Member
 
 log = logging.getLogger("kvstore")
 
@@ -14,7 +14,7 @@ class SlotsWarning:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._is_due = member.leads and not member.life
+        self._is_due = member.leads and not member.incarnation
 
     def note_read(self, module: str) -> None:
         if self._is_due and module.partition(".")[0] not in ("kvstore", "gradkv"):

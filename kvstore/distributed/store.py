@@ -38,15 +38,15 @@ from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
-from kvstore.machines.delivery import Deliveries
-from kvstore.machines.handle import Handle
-from kvstore.machines.interrupts import held
-from kvstore.machines.member import Member
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
-from kvstore.parameters import convert_timeout
+from kvstore.runtime.delivery import Deliveries
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.interrupts import held
+from kvstore.runtime.member import Member
+from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
-from kvstore.terms import Key, Role
+from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
 from kvstore.values.fingerprints import FirstPushes
 from kvstore.values.keys import (
@@ -90,7 +90,7 @@ class DistStore(KVStore):
         self._deliveries = Deliveries()
         self._first_pushes = FirstPushes(self._member.send_fingerprints)
         self._settings = JobSettings(self._calls, self.rank, config.num_servers)
-        self._assigner = Assigner(self._calls, config, self.rank, self._member.life)
+        self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
         machine = self._thread.machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
@@ -99,7 +99,8 @@ class DistStore(KVStore):
         self._resumption = self._checkpoints.resumption
         self._participation = DistParticipation(
             self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
-            life=self._member.life, replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
+            incarnation=self._member.incarnation,
+            replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
@@ -121,7 +122,7 @@ class DistStore(KVStore):
 
     @property
     def replaces(self) -> bool:
-        return self._member.life > 0
+        return self._member.incarnation > 0
 
     @property
     def round(self) -> int:

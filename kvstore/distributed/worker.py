@@ -16,22 +16,22 @@ from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Part, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
-from kvstore.machines.machine import SCHEDULER, Action, Connect, server_address
-from kvstore.machines.member import Member, MemberMachine, MemberState
-from kvstore.machines.thread import MachineThread
-from kvstore.machines.trace import Timer, Trace
-from kvstore.machines.transfer import Transfer
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Progress, Start
 from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Failure, Frame, Role
+from kvstore.runtime.member import Member, MemberState, MemberStateMachine
+from kvstore.runtime.state_machine import SCHEDULER, Action, Connect, server_address
+from kvstore.runtime.thread import StateMachineThread
+from kvstore.runtime.trace import Timer, Trace
+from kvstore.runtime.transfer import Transfer
+from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore")
 
 
-class WorkerMachine(MemberMachine):
+class WorkerStateMachine(MemberStateMachine):
     """Messages of the scheduler about membership go to `member`, everything else to `session` (None before Start)."""
 
     def __init__(self, config: Config, member: Member, timer: Timer | None = None, run: RunTasks = in_order) -> None:
@@ -84,7 +84,7 @@ class WorkerMachine(MemberMachine):
         return [*self._follow(now), *(self.session.receive(sender, message, frames, now) if self.session else [])]
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """A connection broke. Before the start, what was lost comes again with the next sign of life."""
+        """A connection broke. Before the start, what was lost comes again with the next heartbeat."""
         return self.session.unreachable(to, now) if self.session else []
 
     def tick(self, now: float) -> list[Action]:
@@ -126,7 +126,7 @@ def _server_lost(gone: Gone) -> PeerLostError:
     )  # fmt: skip
 
 
-class WorkerThread(MachineThread[WorkerMachine]):
+class WorkerThread(StateMachineThread[WorkerStateMachine]):
     """The thread that runs a worker's machine. All methods may be called from any thread."""
 
     def __init__(self, config: Config) -> None:
@@ -136,7 +136,9 @@ class WorkerThread(MachineThread[WorkerMachine]):
         )  # fmt: skip
         self._single_connection: set[str] = set()
         self.trace = Trace(config.trace) if config.trace else None
-        super().__init__(config, WorkerMachine(config, member, self.trace.step if self.trace else None, in_parallel))
+        super().__init__(
+            config, WorkerStateMachine(config, member, self.trace.step if self.trace else None, in_parallel)
+        )
 
     @property
     def extended_at(self) -> float:

@@ -16,7 +16,7 @@ from kvstore.errors import NonFiniteError, ProtocolError
 from kvstore.gossip.model import flat_from
 from kvstore.gossip.peers import Repeats
 from kvstore.network.messages.gossip import Exchange, Exchanged, Outcome, Peer
-from kvstore.terms import Failure, Frame
+from kvstore.shared_types import Failure, Frame
 from kvstore.values.dtypes import NDArray
 
 

@@ -23,9 +23,9 @@ from kvstore.config import Config
 from kvstore.errors import ProtocolError
 from kvstore.gossip.model import Call, LocalModel, Values, is_finite, model_from
 from kvstore.gossip.peers import Peers, Repeats
-from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.network.messages.gossip import Agreed, Fetch, Finish, Gather, Model, Peer, Result
-from kvstore.terms import Frame, Key
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.shared_types import Frame, Key
 from kvstore.values.dtypes import NDArray, as_bytes_view
 
 

@@ -18,10 +18,10 @@ import numpy as np
 from kvstore.errors import NonFiniteError, ProtocolError
 from kvstore.gossip.mask import masks
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.handle import Handle
 from kvstore.network.messages.gossip import Model, ModelEntry
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame, Key, Limits
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import Frame, Key, Limits
 from kvstore.values.dtypes import DTYPES, NDArray, as_bytes_view, from_bytes, is_float
 
 LARGEST = Limits.frame * (Limits.frames - 1)

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from itertools import count
 from typing import NamedTuple
 
-from kvstore.machines.machine import Action, Connect, Send
 from kvstore.network.messages import Message
 from kvstore.network.messages.gossip import Load, Loaded, Peer, Speed
-from kvstore.terms import Frame
+from kvstore.runtime.state_machine import Action, Connect, Send
+from kvstore.shared_types import Frame
 
 MOST_CONNECTIONS = 128
 """This many connections stay open. A process may open some 1000 files, and a new connection costs a few round trips."""

@@ -12,7 +12,7 @@ from kvstore.errors import ProtocolError
 from kvstore.gossip.model import LocalModel, Values, frames_of, model_from
 from kvstore.network.messages.gossip import Fetch, Model
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame, Key
+from kvstore.shared_types import Frame, Key
 from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import DTYPES, NDArray
 

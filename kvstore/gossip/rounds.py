@@ -22,9 +22,9 @@ from kvstore.errors import NonFiniteError
 from kvstore.gossip.exchange import PairExchange, refusal
 from kvstore.gossip.model import Call, Change, LocalModel, Values, frames_of, undo
 from kvstore.gossip.peers import Peers, Probes, Repeats
-from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.network.messages.gossip import Exchange, Exchanged, Load, Loaded, Outcome, Round, RoundEnd
-from kvstore.terms import Frame
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.shared_types import Frame
 
 
 class Rounds:

@@ -9,8 +9,8 @@ from typing import Annotated, Literal
 import msgspec
 
 from kvstore.config import ENVIRONMENT, GOSSIP_PREFIX
-from kvstore.parameters import convert_parameters
 from kvstore.units import ELEMENTS, MEGABYTES_PER_SECOND
+from kvstore.validation import convert_parameters
 
 
 class GossipSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -15,11 +15,11 @@ from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, Non
 from kvstore.gossip.model import Call, LocalModel, is_finite
 from kvstore.gossip.peers import Peers, Repeats
 from kvstore.gossip.pieces import Incoming, Outgoing
-from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import Start
 from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry
-from kvstore.terms import Frame, Key
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.runtime.transfer import Transfer
+from kvstore.shared_types import Frame, Key
 from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import NDArray
 

@@ -36,15 +36,15 @@ from kvstore.errors import (
 from kvstore.gossip.model import LARGEST, Call, Change, Values
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
-from kvstore.machines.handle import Handle, done_at_once
-from kvstore.machines.machine import Action
-from kvstore.machines.thread import AtExit, MachineThread
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
 from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.report import Report
 from kvstore.network.transport import Transport
+from kvstore.runtime.handle import Handle, done_at_once
+from kvstore.runtime.state_machine import Action
+from kvstore.runtime.thread import AtExit, StateMachineThread
+from kvstore.shared_types import Key
 from kvstore.store import Array, BaseStore, Keys, role_to_count
-from kvstore.terms import Key
 from kvstore.values.arrays import Template, check_match, check_outs, describe, host_view, like, write_at, write_into
 from kvstore.values.dtypes import NDArray
 from kvstore.values.fingerprints import FirstPushes
@@ -341,7 +341,7 @@ def _size(template: Template) -> int:
     return math.prod(template.shape) * template.dtype.itemsize
 
 
-class GossipThread(MachineThread[GossipWorker]):
+class GossipThread(StateMachineThread[GossipWorker]):
     """The thread that runs a gossip worker's machine and also listens for other workers."""
 
     def __init__(self, config: Config, settings: GossipSettings) -> None:

@@ -51,10 +51,6 @@ from kvstore.gossip.peers import Peers
 from kvstore.gossip.rounds import Rounds
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
-from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.machines.member import Member, MemberMachine, MemberState
-from kvstore.machines.peer_wait import Stall
-from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import Ack, Barrier, Failed, Message, Progress, Roster, Start
 from kvstore.network.messages.gossip import (
     Agreed,
@@ -68,11 +64,15 @@ from kvstore.network.messages.gossip import (
     Ready,
     Round,
 )
-from kvstore.terms import Frame, Role
+from kvstore.runtime.member import Member, MemberState, MemberStateMachine
+from kvstore.runtime.peer_wait import Stall
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.runtime.transfer import Transfer
+from kvstore.shared_types import Frame, Role
 
 
-class GossipWorker(MemberMachine):
-    """A `kvstore.machines.machine.Machine`; the module's text says how it works."""
+class GossipWorker(MemberStateMachine):
+    """A `kvstore.runtime.state_machine.StateMachine`; the module's text says how it works."""
 
     def __init__(
         self, config: Config, settings: GossipSettings, *, scheduler: str, pid: int = 0, host: str = ""

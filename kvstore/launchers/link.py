@@ -5,9 +5,9 @@ from __future__ import annotations
 import secrets
 
 from kvstore.config import Config
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import AskStatus, Exited, Status
 from kvstore.network.wire import Wire
+from kvstore.runtime.state_machine import SCHEDULER
 
 STARTER = "ff" * 8
 """This link's node id. An exiting scheduler sends it a last status, since an exit code cannot say who was lost."""

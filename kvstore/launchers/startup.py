@@ -23,7 +23,7 @@ from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.slurm import Slurm
 from kvstore.launchers.supervised import Share, Supervised
 from kvstore.launchers.torchrun import Torchrun
-from kvstore.machines.thread import AtExit
+from kvstore.runtime.thread import AtExit
 
 SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
 _log = logging.getLogger("kvstore")

@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.config import environment_of
 from kvstore.errors import JoinError
-from kvstore.terms import Failure
+from kvstore.shared_types import Failure
 
 STOP_TIMEOUT = 8.0
 """Seconds that a supervisor gets to stop its processes."""

@@ -23,8 +23,8 @@ from kvstore.compression.registry import codec_named
 from kvstore.compression.sent_share import SentShare
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer
+from kvstore.shared_types import Key
 from kvstore.store import Updater
-from kvstore.terms import Key
 from kvstore.values.arrays import (
     current,
     describe,

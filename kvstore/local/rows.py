@@ -13,8 +13,8 @@ from kvstore.compression.sent_share import SentShare
 from kvstore.local.key import LocalKey
 from kvstore.optimizer.spec import Optimizer
 from kvstore.optimizer.table import Selection, Table
+from kvstore.shared_types import Key
 from kvstore.store import Updater
-from kvstore.terms import Key
 from kvstore.values.arrays import Template
 from kvstore.values.counters import Counters
 from kvstore.values.dtypes import NDArray

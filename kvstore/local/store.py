@@ -26,9 +26,9 @@ from kvstore.local.key import LocalKey
 from kvstore.local.rows import LocalRowKey
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
 from kvstore.optimizer.table import no_own_optimizer
-from kvstore.parameters import wrong_parameter
+from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
-from kvstore.terms import Key
+from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import Template, check_outs, host_view
 from kvstore.values.counters import stats_of
 from kvstore.values.dtypes import is_float

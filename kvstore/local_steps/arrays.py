@@ -10,9 +10,9 @@ import numpy as np
 
 from kvstore.compression.copies import copy_past_caches
 from kvstore.errors import ArrayError
-from kvstore.parameters import wrong_parameter
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.terms import Key
+from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import (
     Template,
     check_match,

@@ -52,13 +52,13 @@ from kvstore.local_steps.settings import (
     sync_interval,
 )
 from kvstore.local_steps.step_count import record_round, recorded_step, steps_after
-from kvstore.machines.interrupts import held
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec
-from kvstore.parameters import convert_value, wrong_parameter
+from kvstore.runtime.interrupts import held
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.terms import Key
+from kvstore.validation import convert_value, wrong_parameter
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from kvstore.compression.copies import LazyDifference
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")

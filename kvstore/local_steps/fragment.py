@@ -23,9 +23,9 @@ import numpy as np
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.local_steps.external_updates import UpdateDetector, distance, warn_if_overridden
 from kvstore.local_steps.riders import Rider
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.terms import Key
 from kvstore.values.arrays import host_view
 from kvstore.values.contribution import Contribution, PseudoGradient
 from kvstore.values.dtypes import NDArray

@@ -19,8 +19,8 @@ from kvstore.compression.registry import feedback_enabled, make_codec
 from kvstore.local_steps.spectral import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
 from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
-from kvstore.parameters import convert_value, wrong_parameter
-from kvstore.terms import Key
+from kvstore.shared_types import Key
+from kvstore.validation import convert_value, wrong_parameter
 
 Merge: TypeAlias = Literal["spectral", "mean"]
 

@@ -13,10 +13,10 @@ from kvstore.agreement import agree_on_settings
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.optimizer.spec import OptimizerSpec
-from kvstore.parameters import convert_value, wrong_parameter
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.terms import Key
 from kvstore.units import SECONDS
+from kvstore.validation import convert_value, wrong_parameter
 
 OUTLIER_FACTOR = 30.0
 """Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""

@@ -23,8 +23,8 @@ from pathlib import Path
 
 from kvstore.config import ENVIRONMENT, Config, TransportName
 from kvstore.errors import AddressError
-from kvstore.parameters import wrong_parameter
-from kvstore.terms import Role
+from kvstore.shared_types import Role
+from kvstore.validation import wrong_parameter
 
 IPC_ANYWHERE = "ipc://*"  # bind to a socket in a fresh folder of mode 0700
 GATEWAY = "gateway://"

@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 READERS = 64
 SLOTS = 4096

@@ -5,7 +5,7 @@ The counters run from when the process joined, so the next report makes up for o
 
 from __future__ import annotations
 
-from kvstore.terms import Count, Entry
+from kvstore.shared_types import Count, Entry
 from kvstore.values.magnitude import LeftOut
 
 

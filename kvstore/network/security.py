@@ -23,8 +23,8 @@ import zmq.utils.z85
 from kvstore.config import Config, Throttle
 from kvstore.errors import ConfigError
 from kvstore.network.addresses import GATEWAY, choose_endpoint, is_loopback, split_tcp
-from kvstore.network.connections import Socket, read_event, watch
 from kvstore.network.tcp import HAS_TCP_INFO, connection_of, cut, tcp_info, tune
+from kvstore.network.zmq_monitor import Socket, read_event, watch
 
 FILE = "secret"
 _SIZE = 32

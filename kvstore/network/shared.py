@@ -30,7 +30,7 @@ from kvstore.network.addresses import choose_endpoint
 from kvstore.network.region import Region, SharedView
 from kvstore.network.transport import Arrived, Transport, WrappingTransport
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 log = logging.getLogger("kvstore")
 SHARED_FROM = 144 << 10  # smaller frames, such as chunks at up to four bits, are faster in the message

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 
 class Transport(Protocol):

@@ -19,7 +19,7 @@ import msgspec
 
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PROTOCOL_VERSION, WITHOUT_JOB, Message
-from kvstore.terms import MAX_ENTRIES, Frame, Limits
+from kvstore.shared_types import MAX_ENTRIES, Frame, Limits
 
 
 class _Envelope(msgspec.Struct, omit_defaults=True):

@@ -25,12 +25,12 @@ import zmq.utils.garbage  # imported early so that its exit handler, which frees
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError
 from kvstore.network.addresses import IPC_ANYWHERE, join_tcp, parse_ports, split_tcp
-from kvstore.network.connections import read_event, watch
 from kvstore.network.links import Links
 from kvstore.network.security import Visitors, admit, identify, secret_for
 from kvstore.network.tcp import HAS_TCP_INFO
 from kvstore.network.tunnel import LinkStatus
-from kvstore.terms import Frame
+from kvstore.network.zmq_monitor import read_event, watch
+from kvstore.shared_types import Frame
 
 _COPY_BELOW = 144 << 10
 HEARTBEAT = b"\0gradkv heartbeat"

@@ -16,7 +16,7 @@ import numpy as np
 from msgspec import Meta
 
 from kvstore.optimizer.spec import Array, Optimizer, OptimizerParams, State
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 P = TypeVar("P", bound=OptimizerParams)
 Decay: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]

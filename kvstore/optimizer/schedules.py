@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from kvstore.errors import ParameterError, UnknownNameError, nearest_first
-from kvstore.parameters import canonical, convert_parameters, wrong_parameter
+from kvstore.validation import canonical, convert_parameters, wrong_parameter
 
 Count: TypeAlias = Annotated[int, Meta(ge=0)]
 Positive: TypeAlias = Annotated[int, Meta(ge=1)]

@@ -31,8 +31,8 @@ from kvstore.compat.names import OPTIMIZER_GROUP
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError, ServerError, UnknownNameError, nearest_first
 from kvstore.optimizer.schedules import Rate, Schedule, make_schedule
 from kvstore.optimizer.torch_names import ONLY_IN_TORCH, translate
-from kvstore.parameters import canonical, convert_parameters, convert_value, did_you_mean, wrong_parameter
-from kvstore.terms import Key
+from kvstore.shared_types import Key
+from kvstore.validation import canonical, convert_parameters, convert_value, did_you_mean, wrong_parameter
 
 Array: TypeAlias = NDArray[Any]
 State: TypeAlias = dict[str, Array]

@@ -18,7 +18,7 @@ import numpy as np
 from kvstore.errors import ConfigError, ServerError
 from kvstore.optimizer.rules import ElementwiseRule
 from kvstore.optimizer.spec import LAZY_UPDATE, Optimizer, State
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.arrays import Template
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.dtypes import NDArray, accumulator

@@ -19,8 +19,8 @@ from typing import Any
 from kvstore.config import Config
 from kvstore.errors import ConfigError
 from kvstore.optimizer.spec import OptimizerSpec, make_spec
-from kvstore.parameters import canonical, wrong_parameter
-from kvstore.terms import OnStale
+from kvstore.shared_types import OnStale
+from kvstore.validation import canonical, wrong_parameter
 
 
 def largest_learning_rate(smoothness: float, staleness: int) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from kvstore.parameters import canonical, given_twice, wrong_parameter
+from kvstore.validation import canonical, given_twice, wrong_parameter
 
 ONLY_IN_TORCH = (
     *("adadelta", "adafactor", "adamax", "asgd", "lbfgs"),

@@ -17,7 +17,7 @@ import numpy as np
 from kvstore.compression.conversions import moved_to
 from kvstore.compression.copies import LazyDifference
 from kvstore.errors import ArrayError, NotSupportedError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
 from kvstore.values.machine_sum import MachineSum
 

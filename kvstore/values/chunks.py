@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.compression.codec import chunk_length
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 
 def chunk_count(elements: int, chunk_elements: int) -> int:

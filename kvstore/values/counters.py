@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from kvstore.compression.sent_share import SentShare, share_of
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 
 @dataclass

@@ -10,7 +10,7 @@ import ml_dtypes
 import numpy as np
 
 from kvstore.errors import ArrayError, PayloadError
-from kvstore.terms import Frame, Key
+from kvstore.shared_types import Frame, Key
 
 NDArray: TypeAlias = np.ndarray[Any, Any]
 DType: TypeAlias = np.dtype[Any]

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.compression.copies import LazyDifference
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.arrays import current, describe, host_view
 from kvstore.values.digests import digest_of
 from kvstore.values.dtypes import NDArray, is_float

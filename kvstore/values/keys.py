@@ -13,8 +13,8 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from kvstore.errors import ArrayError, KeyExistsError, KeyNotInitializedError, NotSupportedError, ParameterError
-from kvstore.parameters import wrong_parameter
-from kvstore.terms import Key
+from kvstore.shared_types import Key
+from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import Template, check_match, check_outs, is_array, is_immutable
 from kvstore.values.dtypes import NDArray
 from kvstore.values.rows import checked_ids, dense_of, distinct, is_row_sparse, rows_of

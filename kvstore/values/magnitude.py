@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from kvstore.terms import Count, Entry
+from kvstore.shared_types import Count, Entry
 
 MIN_WORKERS = 3
 """With fewer workers, no majority can tell which one is faulty."""

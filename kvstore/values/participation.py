@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 
 class Entered(NamedTuple):

@@ -11,7 +11,7 @@ from typing import Annotated, SupportsFloat, TypeAlias
 import msgspec
 
 from kvstore.errors import ParameterError
-from kvstore.parameters import wrong_parameter
+from kvstore.validation import wrong_parameter
 
 MOST_NAMES = 32
 """Names that one worker may log."""

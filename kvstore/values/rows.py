@@ -15,7 +15,7 @@ import numpy as np
 from kvstore.compression.codec import parameter_error
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import ArrayError, NotSupportedError, PayloadError
-from kvstore.terms import Frame, Key
+from kvstore.shared_types import Frame, Key
 from kvstore.values.arrays import Template, check_match, describe, host_view, like, write_rows
 from kvstore.values.dtypes import DTYPES, NDArray, accumulator, as_bytes_view, from_bytes
 from kvstore.values.seeded import SeededTable, table_shape

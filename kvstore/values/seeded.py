@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.errors import ArrayError
-from kvstore.parameters import wrong_parameter
+from kvstore.validation import wrong_parameter
 from kvstore.values import arrays
 from kvstore.values.arrays import Template
 from kvstore.values.dtypes import DTYPES, NDArray, accumulator, is_float

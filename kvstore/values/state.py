@@ -28,7 +28,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from kvstore.errors import CheckpointError
-from kvstore.terms import Frame, Key
+from kvstore.shared_types import Frame, Key
 from kvstore.values.dtypes import from_bytes, named_dtype
 
 Arrays: TypeAlias = dict[str, np.ndarray[Any, Any]]

@@ -28,17 +28,17 @@ from rich.table import Table
 from kvstore.config import Config
 from kvstore.gossip.model import Schema
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.loop import Loop
 from kvstore.network import security
 from kvstore.network.messages import Register, Start
 from kvstore.network.messages.gossip import ModelEntry, Outcome, Ready, Round, RoundEnd, Speed
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.server.gossip.matching import Matcher, Pairing, Pairings
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 from kvstore.server.measure.gossip import uniform
-from kvstore.terms import Key, Role
+from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import write_at
 from kvstore.values.dtypes import NDArray
 

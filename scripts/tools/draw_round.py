@@ -43,7 +43,7 @@ def work() -> None:
 
 
 def trace() -> list[dict[str, Any]]:
-    """The events of a job, as `kvstore.machines.trace` writes them."""
+    """The events of a job, as `kvstore.runtime.trace` writes them."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "job.json"
         command = [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "--dashboard", "off", "--"]

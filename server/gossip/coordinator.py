@@ -28,7 +28,7 @@ then. A worker that trains on after the final model sends `Ready` again.
 
     any of these --Register--> preparing: the worker had lost the coordinator, or was taken for lost
 
-The coordinator has no timers for lost messages. Each worker sends signs of life, and in answer to them the coordinator
+The coordinator has no timers for lost messages. Each worker sends heartbeats, and in answer to them the coordinator
 repeats whatever this worker has not confirmed. If the coordinator itself dies, the workers keep their models. The next
 one reads the ranks and the round from a small file (`journal.py`), and the workers register again.
 
@@ -46,16 +46,16 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import Ack, Agree, Barrier, Exited, Message, Register, Roster, Start, Status
 from kvstore.network.messages.gossip import AskSource, Finish, Ready, Result, RoundEnd
+from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.gossip.journal import Journal, Known
 from kvstore.server.gossip.training import Training
 from kvstore.server.gossip.workers import Phase, Worker, Workers
 from kvstore.server.scheduler.admission import ranks, refusal
 from kvstore.server.scheduler.membership import Membership, failed
 from kvstore.server.scheduler.process import Policy, Process, State, listed, place
-from kvstore.terms import Frame, Role
+from kvstore.shared_types import Frame, Role
 
 
 class Coordinator(Membership):
@@ -110,7 +110,7 @@ class Coordinator(Membership):
         for known in journal.workers:
             self.workers[known.rank] = worker = Worker(
                 node=f"(worker {known.rank})", register=known.register, rank=known.rank, schema=known.schema,
-                state=State.ACTIVE, phase=Phase.SUSPECT, last_heard=now, reachable=False,
+                state=State.ACTIVE, phase=Phase.SUSPECT, last_seen=now, reachable=False,
             )  # fmt: skip
             self.processes[worker.node] = worker
         self.training = Training(self.config, journal.settings, self.workers)
@@ -200,7 +200,7 @@ class Coordinator(Membership):
     # --- in the job ------------------------------------------------------------------------------------------------
 
     def beat(self, process: Process, now: float) -> list[Action]:
-        """Answer a sign of life, and repeat what the worker has not confirmed."""
+        """Answer a heartbeat, and repeat what the worker has not confirmed."""
         if process.state is not State.ACTIVE:
             return super().beat(process, now)
         worker = self.workers[process.rank]

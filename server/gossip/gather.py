@@ -24,7 +24,7 @@ from kvstore.errors import ConfigError, KVStoreError, PeerLostError
 from kvstore.network.messages import Failed
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.workers import Worker
-from kvstore.terms import Failure, Role
+from kvstore.shared_types import Failure, Role
 
 Answer: TypeAlias = tuple[int, Gather | Agreed | Failed]
 
@@ -77,7 +77,7 @@ class Gathering:
             self.deadline = max(self.deadline, now + min(call.timeout for call in self.calls.values()) / 2)
 
     def repeat(self, rank: int) -> list[Answer]:
-        """Answer a worker's sign of life: what it was told may have been lost."""
+        """Answer a worker's heartbeat: what it was told may have been lost."""
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []
 
     def leave(self, rank: int) -> None:

@@ -22,8 +22,8 @@ from msgspec.structs import replace
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.machine import Send
 from kvstore.network.messages.gossip import Finish, GossipStatus, Outcome, Round, RoundEnd
+from kvstore.runtime.state_machine import Send
 from kvstore.server.gossip.gather import Answer, Gathering
 from kvstore.server.gossip.journal import Journal
 from kvstore.server.gossip.matching import Pairing, Pairings
@@ -139,7 +139,7 @@ class Training:
             worker.phase = Phase.TRAINING
 
     def repeat(self, worker: Worker, now: float) -> list[Send]:
-        """Answer a worker's sign of life. What it was told, or its answer, may have been lost."""
+        """Answer a worker's heartbeat. What it was told, or its answer, may have been lost."""
         return self._repeat_round(worker, now) + self._answer(self.gathering.repeat(worker.rank))
 
     def _repeat_round(self, worker: Worker, now: float) -> list[Send]:

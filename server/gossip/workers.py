@@ -8,7 +8,7 @@ from enum import StrEnum
 from kvstore.errors import JoinError
 from kvstore.network.messages.gossip import Peer, Round
 from kvstore.server.scheduler.process import Process, State
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 class Phase(StrEnum):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from kvstore.errors import AddressError, ConfigError
 from kvstore.network import addresses
 from kvstore.server.observe.web import LOOPBACK
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<host>[\w.-]+))(?::(?P<port>[0-9]{1,5}))?")
 _PRIVATE = tuple(

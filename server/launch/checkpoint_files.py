@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvstore.errors import CheckpointError
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 PIECE = 1 << 18
 WINDOW = 64

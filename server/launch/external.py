@@ -17,7 +17,7 @@ from kvstore.errors import KVStoreError
 from kvstore.launchers.supervised import Answer, Share
 from kvstore.server.launch.plan import plan_of
 from kvstore.server.launch.supervisor import supervise
-from kvstore.terms import Failure
+from kvstore.shared_types import Failure
 
 
 def main(descriptor: str, share: str) -> int:

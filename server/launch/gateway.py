@@ -10,14 +10,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from kvstore.config import Config
-from kvstore.machines.member import silence_limit
 from kvstore.network.addresses import SCHEDULER_ROUTE
 from kvstore.network.tunnel import Tunnel
+from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.guests import LAUNCHER_ROUTE, Reception
 from kvstore.server.launch.output import Process
 from kvstore.server.observe.web import LOOPBACK
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 FLUSH = 1.0  # seconds for the job's last messages to reach remote workers
 

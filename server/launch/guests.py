@@ -19,10 +19,10 @@ from msgspec import structs
 from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import ProtocolError
 from kvstore.launchers.machine import free_local_rank, this_machine
-from kvstore.machines.member import silence_limit
 from kvstore.network.addresses import join_tcp, split_tcp
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
+from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.checkpoint_files import WINDOW, files_to_resume, read_piece
 from kvstore.server.launch.plan import Plan
 from kvstore.server.observe.web import LOOPBACK

@@ -14,12 +14,12 @@ from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_con
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
-from kvstore.machines.member import silence_limit
-from kvstore.machines.transfer import Transfer, TransferDisplay
 from kvstore.network.addresses import is_loopback, join_gateway
 from kvstore.network.messages import Attend, Orders
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.member import silence_limit
+from kvstore.runtime.transfer import Transfer, TransferDisplay
 from kvstore.server.launch.address import is_private, join_address
 from kvstore.server.launch.checkpoint_files import Download, are_here
 from kvstore.server.launch.gpus import Gpus

@@ -19,8 +19,8 @@ from msgspec import structs
 from kvstore.compression.kernels import threads
 from kvstore.config import ENVIRONMENT, Config, environment_of, read_config
 from kvstore.errors import ConfigError
-from kvstore.machines.member import silence_limit
 from kvstore.network import addresses
+from kvstore.runtime.member import silence_limit
 from kvstore.server.cli_tools import set_up_log
 from kvstore.server.launch import supervisor
 from kvstore.server.launch.address import PublicAddress, is_unspecified, local_address, split_address

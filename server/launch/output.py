@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 LONGEST = 1 << 16
 """Bytes of a line; a longer one is shown in pieces of this size, each under its own prefix."""

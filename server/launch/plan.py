@@ -15,14 +15,14 @@ from typing import Any
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
 from kvstore.launchers.supervised import Share
-from kvstore.machines.member import silence_limit
+from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gpus import Gpus
 from kvstore.server.launch.output import Process, counted
 from kvstore.server.launch.token import write_token
 from kvstore.server.observe.web import HANDED_OVER, LOOPBACK, Address
 from kvstore.server.process import MALLOC_ENVIRONMENT
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 START = 30.0
 JOIN_TIMEOUT = "900"

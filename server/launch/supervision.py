@@ -39,7 +39,7 @@ from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.process import STOPPED
 from kvstore.server.scheduler.process import State, listed
-from kvstore.terms import BEGIN_ANEW, Role
+from kvstore.shared_types import BEGIN_ANEW, Role
 
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that did not like its options or settings: another one would not either."""

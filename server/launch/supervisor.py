@@ -43,7 +43,7 @@ from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals
 from kvstore.server.scheduler.process import State
 from kvstore.server.tables import remark
-from kvstore.terms import BEGIN_ANEW, Failure, Role
+from kvstore.shared_types import BEGIN_ANEW, Failure, Role
 
 if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers

@@ -23,9 +23,9 @@ from kvstore.compression.registry import codec_fields as codec_fields
 from kvstore.compression.registry import known_names, label, make_codec, parse_params
 from kvstore.compression.sent_share import share_of
 from kvstore.errors import ArrayError
-from kvstore.parameters import wrong_parameter
 from kvstore.server.tables import console, table
 from kvstore.units import read_rate
+from kvstore.validation import wrong_parameter
 
 Floats = NDArray[np.float32]
 LATE_ROUND = 1_000_001

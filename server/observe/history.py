@@ -11,7 +11,7 @@ from typing import NamedTuple
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
 from kvstore.server.observe.shares import Spent, holding_back, spent
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.values.magnitude import LeftOut
 
 WINDOW = 30.0
@@ -20,7 +20,7 @@ ROUNDS = 3
 LATE = 5.0
 """A push is late after this many seconds, or after `ROUNDS` rounds if those take longer."""
 SILENT = 10.0
-"""Seconds without a sign of life after which a worker is called late."""
+"""Seconds without a heartbeat after which a worker is called late."""
 OUT = ("lost", "left", "vacant")
 """States of workers that are not there any more."""
 BUCKETS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)

@@ -11,11 +11,11 @@ from kvstore.network.messages.gossip import GossipStatus
 from kvstore.network.report import KeyGroup
 from kvstore.server.observe.history import History, Point, Remark
 from kvstore.server.observe.shares import Spent
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 class WorkerView(msgspec.Struct, array_like=True, frozen=True):
-    """One worker. `age`: seconds since its last sign of life. `spent`: None while that is not known.
+    """One worker. `age`: seconds since its last heartbeat. `spent`: None while that is not known.
     `sent`, `received`: bytes per second."""
 
     rank: int

@@ -1,1 +1,1 @@
-"""Who is in a job with servers: ranks, signs of life, barriers, agreements."""
+"""Who is in a job with servers: ranks, heartbeats, barriers, agreements."""

@@ -8,7 +8,7 @@ from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError
 from kvstore.network.messages import Register
 from kvstore.server.scheduler.process import Policy, Process, listed, place
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 _SHARED = ("num_workers", "num_servers", "chunk_elements")
 _ID = {Role.WORKER: "worker_id", Role.SERVER: "server_id"}

@@ -1,4 +1,4 @@
-"""Decides whether waiting workers may wait on, because the others are alive and busy. See `machines/peer_wait.py`."""
+"""Decides whether waiting workers may wait on, because the others are alive and busy. See `runtime/peer_wait.py`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def busy_notice(workers: Sequence[Process], config: Config, now: float) -> Progr
     """
     if {worker.activity for worker in workers} != {Activity.BUSY, Activity.WAITING}:
         return None
-    if any(now - worker.last_heard > MISSED_HEARTBEATS * config.heartbeat for worker in workers):
+    if any(now - worker.last_seen > MISSED_HEARTBEATS * config.heartbeat for worker in workers):
         return None
     busy = sorted(worker.rank for worker in workers if worker.activity is Activity.BUSY)
     return Progress(every=config.heartbeat, busy=busy)

@@ -26,7 +26,7 @@ from kvstore.network.messages.broadcast import Compared, ComparedEntry
 from kvstore.server.scheduler.differences import differences
 from kvstore.server.scheduler.holders import compare
 from kvstore.server.scheduler.process import listed
-from kvstore.terms import SETTINGS_TOPIC, Failure
+from kvstore.shared_types import SETTINGS_TOPIC, Failure
 
 Answer: TypeAlias = tuple[int, Ack | Compared | Failed]
 """A worker's rank and what to tell it."""

@@ -17,12 +17,12 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError
-from kvstore.machines.machine import Action
 from kvstore.network.messages import Exited, Gone, Progress, Register
+from kvstore.runtime.state_machine import Action
 from kvstore.server.scheduler.admission import missing_text, ranks
 from kvstore.server.scheduler.membership import Membership, failed
 from kvstore.server.scheduler.process import Process, State, listed
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 log = logging.getLogger("kvstore.server")
 
@@ -135,7 +135,7 @@ class ElasticMembership(Membership):
             self._too_few_since = math.inf
             return []
         if self._workers(State.LEFT):
-            if any(process.trains or not process.life for process in workers):
+            if any(process.trains or not process.incarnation for process in workers):
                 return []  # they are about to finish too
             return self._dismiss(workers, State.VACANT, "the training finished before this worker entered it", now)
         shortage = f"the job has {len(workers)} of the {least} workers that it needs (--min-workers)"

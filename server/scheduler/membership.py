@@ -13,7 +13,8 @@ job is `finished` when nobody is left and nobody may come back. `process` has a 
 What else follows from a loss depends on the job's `Policy`:
 
 - By default the loss is final. A process that wakes up after it was taken for lost is told that it was removed.
-- If the job `outlasts` its workers, a new process may take the rank of a lost one (`_take_up`). It gets a `life` number
+- If the job `outlasts` its workers, a new process may take the rank of a lost one (`_take_up`). It gets a
+  `incarnation` number
   one higher, by which servers tell it from its predecessor.
   An elastic job builds on that (`elastic`).
 - If the job `resumes`, the scheduler itself may be replaced. The new one knows nobody, and says so to whoever beats.
@@ -32,16 +33,16 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
-from kvstore.machines.machine import Action, Send
-from kvstore.machines.member import others_may_come, silence_limit
 from kvstore.network import messages
 from kvstore.network.messages import Agree, Barrier, Beat, Exited, Gone, Leave, Message, Register
+from kvstore.runtime.member import others_may_come, silence_limit
+from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
 from kvstore.server.scheduler.busy import busy_notice
 from kvstore.server.scheduler.collective import Answer, Collective
 from kvstore.server.scheduler.identical import IdenticalWorkers
 from kvstore.server.scheduler.process import Policy, Process, State
-from kvstore.terms import Failure, Frame, Role
+from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore.server")
 
@@ -95,7 +96,7 @@ class Membership:
         self._told_at = -math.inf
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
-        """See `Machine`. A refused process gets `Failed`; a message out of place raises ProtocolError."""
+        """See `StateMachine`. A refused process gets `Failed`; a message out of place raises ProtocolError."""
         match message:
             case messages.AskStatus():
                 return [Send(sender, self.status(message.sequence, now))]
@@ -164,7 +165,7 @@ class Membership:
         scheduler, it then waits as long as the others wait for it, and leaves them time to connect again afterwards.
         """
         dead_after = self.config.dead_after
-        hears_nobody = self.started and all(now - process.last_heard > dead_after / 2 for process in self.live)
+        hears_nobody = self.started and all(now - process.last_seen > dead_after / 2 for process in self.live)
         if hears_nobody and self.config.min_workers and self.config.num_servers:
             self._cut_off_at = now
         return self.absence if now - self._cut_off_at < dead_after / 2 else silence_limit(self.config)
@@ -180,7 +181,7 @@ class Membership:
         return [process for process in self.processes.values() if process.live]
 
     def member(self, sender: str, message: Message, now: float) -> Process | KVStoreError:
-        """Return the member that sent this message, or why the sender is none. It counts as a sign of life.
+        """Return the member that sent this message, or why the sender is none. It counts as a heartbeat.
 
         Raises:
             ProtocolError: the message is out of place, or speaks for another worker.
@@ -221,7 +222,7 @@ class Membership:
         return [Send(process.node, self._roster())]
 
     def _roster(self) -> messages.Roster:
-        entering = [p.rank for p in self.live if p.role is Role.WORKER and p.life and not p.trains]
+        entering = [p.rank for p in self.live if p.role is Role.WORKER and p.incarnation and not p.trains]
         return messages.Roster(gone=list(self.gone.values()), entering=entering)
 
     # --- coming ----------------------------------------------------------------------------------------------------
@@ -263,7 +264,7 @@ class Membership:
         register = structs.replace(template, role=role, rank=rank, endpoint="", host="", pid=0)
         node = f"{role} {rank}"
         self.processes[node] = Process(
-            node=node, register=register, last_heard=now, reachable=False, state=State.ACTIVE, rank=rank
+            node=node, register=register, last_seen=now, reachable=False, state=State.ACTIVE, rank=rank
         )
         return self.processes[node]
 
@@ -280,24 +281,34 @@ class Membership:
                     self.add_placeholder(role, rank, register, now).trains = True
             for gone in register.vacant:
                 if vacant := self.processes.get(f"{gone.role} {gone.rank}"):
-                    vacant.state, vacant.life, self.gone[gone.role, gone.rank] = State.VACANT, gone.life, gone
+                    vacant.state, vacant.incarnation, self.gone[gone.role, gone.rank] = (
+                        State.VACANT,
+                        gone.incarnation,
+                        gone,
+                    )
             self._collective.expect(self._original_workers)
         known = self.processes.get(f"{register.role} {register.rank}")
-        if known and known.state is State.VACANT and register.life > self.gone[known.role, known.rank].life:
+        if (
+            known
+            and known.state is State.VACANT
+            and register.incarnation > self.gone[known.role, known.rank].incarnation
+        ):
             known.state = State.ACTIVE  # it had joined, which the first process to come back did not know yet
             del self.gone[known.role, known.rank]
         if known is None or known.state is not State.ACTIVE or register.job != self.job:
             text = f"{register.role} {register.rank} of job {register.job!r} was declared lost, or was replaced"
             return [failed(sender, PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0))]
         del self.processes[known.node]
-        known.node, known.register, known.life, known.reachable = sender, register, register.life, True
+        known.node, known.register, known.incarnation, known.reachable = sender, register, register.incarnation, True
         known.trains = register.trains
         known.hear(now)
         self.processes[sender] = known
-        if known.role is Role.SERVER:  # it reports the highest `life` of any worker, which placeholders take over
+        if (
+            known.role is Role.SERVER
+        ):  # it reports the highest `incarnation` of any worker, which placeholders take over
             for node, process in self.processes.items():
                 if node == f"{process.role} {process.rank}":
-                    process.life = max(process.life, known.life)
+                    process.incarnation = max(process.incarnation, known.incarnation)
         early = [message for waiting, message in self._early if waiting == sender]
         self._early = [(waiting, message) for waiting, message in self._early if waiting != sender]
         actions = self.tell_start(known, now)
@@ -313,10 +324,10 @@ class Membership:
 
     def _take_up(self, sender: str, register: Register, now: float) -> Process:
         """Keep a process whose node id is not known: a new one, or one that comes back from an earlier scheduler."""
-        process = self.process_type(node=sender, register=register, last_heard=now)
+        process = self.process_type(node=sender, register=register, last_seen=now)
         if self._replaces and (lost := self._lost_worker(register)) is not None:
             del self.processes[lost.node]
-            process.rank, process.life = lost.rank, lost.life + 1
+            process.rank, process.incarnation = lost.rank, lost.incarnation + 1
         if register.job and register.rank is not None and self.policy.returns:
             key = register.role, register.rank
             known = next((known for known in self.processes.values() if (known.role, known.rank) == key), None)
@@ -372,7 +383,7 @@ class Membership:
         }
         start = messages.Start(
             job=self.job, rank=process.rank, servers=[servers[rank] for rank in range(len(servers))],
-            min_workers=self.config.min_workers, life=process.life, gone=list(self.gone.values()),
+            min_workers=self.config.min_workers, incarnation=process.incarnation, gone=list(self.gone.values()),
         )  # fmt: skip
         return [Send(process.node, start)]
 
@@ -383,7 +394,7 @@ class Membership:
     def _tell_waiting(self, now: float) -> list[Action]:
         # Only at a tick: told at every arrival, a job of n processes would start with n * n messages.
         text, processes = self.waited_for()
-        # The same text again in every heartbeat, since to those who join it is the scheduler's only sign of life.
+        # The same text again in every heartbeat, since to those who join it is the scheduler's only heartbeat.
         if not text or (text == self._told and now - self._told_at < self.config.heartbeat):
             return []
         self._told, self._told_at = text, now
@@ -406,7 +417,7 @@ class Membership:
         live = [process for process in self.live if process.role is message.role]
         wished = [process for process in live if process.register.rank == message.rank]
         named = wished[-1:] or [process for process in live if process.rank == message.rank]
-        if message.life is not None and any(process.life > message.life for process in named):
+        if message.incarnation is not None and any(process.incarnation > message.incarnation for process in named):
             return []  # the sender was taken for lost, and its successor lives
         known = self.gone.get((message.role, message.rank))
         if not named and message.replaced and known is not None:  # already out, but the replacement is news
@@ -436,13 +447,15 @@ class Membership:
         if not removed:
             return []
         # The original worker 0, unlike a replacement, gives the job its initial values and settings.
-        first = [process for process in removed if process.role is Role.WORKER and process.rank == process.life == 0]
+        first = [
+            process for process in removed if process.role is Role.WORKER and process.rank == process.incarnation == 0
+        ]
         if self._replaces and any(process.is_replaceable and not process.trains for process in first):
             self.finished, self.begins_anew = True, "worker 0 was lost before its first push"
             return []
         live = self.live
         if not live:
-            self._finish_at = max([now, *(process.last_heard + self.absence for process in self._may_return())])
+            self._finish_at = max([now, *(process.last_seen + self.absence for process in self._may_return())])
             self.finished = now >= self._finish_at
         elif all(process.role is Role.SERVER for process in live):
             awaited = self.policy.outlasts and others_may_come(self.gone.values())
@@ -472,7 +485,7 @@ class Membership:
     @property
     def _original_workers(self) -> set[int]:
         """The live ranks that replace nobody. Only they meet in barriers and agreements."""
-        return {process.rank for process in self.live if process.role is Role.WORKER and not process.life}
+        return {process.rank for process in self.live if process.role is Role.WORKER and not process.incarnation}
 
     def _removal(self, process: Process) -> PeerLostError:
         gone = self.gone[process.role, process.rank]
@@ -493,7 +506,7 @@ class Membership:
     def call(self, process: Process, message: Barrier | Agree, now: float) -> list[Action]:
         """Take a worker's part in a call that all workers make. One that took the place of a lost worker is at another
         place of its program than the others: it does not wait for them, nor they for it."""
-        if process.life:
+        if process.incarnation:
             return [Send(process.node, self._collective.check_replacement(message))]
         if process.turns is None:  # it joined late, so align its count of barriers with the job's
             process.turns = self._collective.turn - message.turn

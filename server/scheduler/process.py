@@ -40,7 +40,7 @@ from enum import StrEnum
 from kvstore.network.messages import Gone, ProcessStatus, Register
 from kvstore.network.messages.membership import Activity
 from kvstore.network.report import Report
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 @dataclass(frozen=True)
@@ -77,8 +77,8 @@ class Process:
         node: the id under which the transport knows it.
         register: how it introduced itself.
         rank: -1 before the job has started.
-        reachable: False once a message could not be sent; any sign of life makes it True again.
-        life: how many processes had this rank before, and were lost.
+        reachable: False once a message could not be sent; any heartbeat makes it True again.
+        incarnation: how many processes had this rank before, and were lost.
         trains: it has pushed something to the servers.
         turns: how many more barriers the job has seen than the process has called. None: not known, as it has come
             while the job was running.
@@ -89,12 +89,12 @@ class Process:
 
     node: str
     register: Register
-    last_heard: float
+    last_seen: float
     state: State = State.JOINING
     rank: int = -1
     reachable: bool = True
     probed: float = -math.inf
-    life: int = 0
+    incarnation: int = 0
     trains: bool = False
     turns: int | None = 0
     report: Report | None = None
@@ -116,16 +116,16 @@ class Process:
         return self.state in (State.LOST, State.VACANT)
 
     def hear(self, now: float) -> None:
-        self.last_heard = now
+        self.last_seen = now
         self.reachable = True
 
     def is_dead(self, now: float, patience: float) -> bool:
         """Was it silent for over `patience` seconds, and could the last message to it not be sent?"""
-        return not self.reachable and now - self.last_heard > patience
+        return not self.reachable and now - self.last_seen > patience
 
     def needs_probe(self, now: float, heartbeat: float) -> bool:
         """Return whether it was silent for two beats, so that a message should be tried; once per `heartbeat`."""
-        due = self.reachable and now - self.last_heard > 2 * heartbeat and now - self.probed >= heartbeat
+        due = self.reachable and now - self.last_seen > 2 * heartbeat and now - self.probed >= heartbeat
         if due:
             self.probed = now
         return due
@@ -133,9 +133,9 @@ class Process:
     def gone(self, now: float, code: int | None, replaced: bool) -> Gone:
         """Return what others are told of a process that left or was lost."""
         lost = self.state is State.LOST
-        age = max(0.0, now - self.last_heard) if lost else 0.0
+        age = max(0.0, now - self.last_seen) if lost else 0.0
         vacant = self.state is State.VACANT
-        return Gone(self.role, self.rank, lost or vacant, age, code, self.life, replaced, vacant)
+        return Gone(self.role, self.rank, lost or vacant, age, code, self.incarnation, replaced, vacant)
 
     def describe(self) -> str:
         """Return 'worker 1 (host a, pid 7)'; with where it listens, and how it ended, if so."""
@@ -145,7 +145,7 @@ class Process:
 
     def status(self, rank: int, now: float) -> ProcessStatus:
         """Return what people are shown; `rank` is the one that the process has or will have."""
-        register, age = self.register, max(0.0, now - self.last_heard)
+        register, age = self.register, max(0.0, now - self.last_seen)
         host, pid = register.host, register.pid
         state = str(self.state)
         return ProcessStatus(self.role, rank, state, age, register.endpoint, host, pid, self.report, self.failed)

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 
 from kvstore.config import Config
 from kvstore.launchers.link import LAST, STARTER
-from kvstore.machines.loop import Loop
-from kvstore.machines.machine import Send
 from kvstore.network.addresses import bind_endpoints, join_tcp, split_tcp
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.state_machine import Send
 from kvstore.server.observe.web import Observer
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
 from kvstore.server.scheduler.elastic import membership_of
 from kvstore.server.scheduler.membership import Membership
-from kvstore.terms import BEGIN_ANEW
+from kvstore.shared_types import BEGIN_ANEW
 
 if TYPE_CHECKING:
     from kvstore.server.gossip.journal import JournalFile

@@ -6,7 +6,7 @@ from collections import deque
 from typing import NamedTuple
 
 from kvstore.network.wire import frame_bytes
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 
 class Difference(NamedTuple):

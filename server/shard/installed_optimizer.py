@@ -12,7 +12,7 @@ from kvstore.server.scheduler.differences import differences
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import Updates
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 
 class InstalledOptimizer:

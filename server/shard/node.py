@@ -22,11 +22,6 @@ from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.compression.policy import policy_from_json, warm_up
 from kvstore.config import Config
 from kvstore.errors import ConfigError, KVStoreError, ServerError
-from kvstore.machines.loop import Loop, failure_of
-from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.machines.member import Member, MemberMachine, MemberState, others_may_come
-from kvstore.machines.thread import avoid_preempting
-from kvstore.machines.trace import Timer, Trace
 from kvstore.network import messages
 from kvstore.network.addresses import advertise, bind_endpoints, is_loopback, scheduler_endpoint, split_tcp
 from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot
@@ -34,17 +29,22 @@ from kvstore.network.report import Report
 from kvstore.network.security import why_refused
 from kvstore.network.shared import SharedTransport
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop, failure_of
+from kvstore.runtime.member import Member, MemberState, MemberStateMachine, others_may_come
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.runtime.thread import avoid_preempting
+from kvstore.runtime.trace import Timer, Trace
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
 from kvstore.server.shard.shard import Shard
-from kvstore.terms import Failure, Frame, Role
+from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore.server")
 Submit: TypeAlias = Callable[[Callable[[], None]], "Future[None]"]
 
 
-class ServerMachine(MemberMachine):
+class ServerStateMachine(MemberStateMachine):
     """Hands messages of the scheduler to the member, and those of workers to the shard. It ends after all workers.
 
     `compile_kernels` and `write` run calls in a thread each. To compile the kernels of a compression setting takes
@@ -92,7 +92,9 @@ class ServerMachine(MemberMachine):
             self._early.append((sender, message, frames))
             return []
         if isinstance(message, messages.Declare):
-            self.member.life = max(self.member.life, message.life)  # kept to tell a restarted scheduler
+            self.member.incarnation = max(
+                self.member.incarnation, message.incarnation
+            )  # kept to tell a restarted scheduler
             if message.rank < self._config.num_workers:
                 self._workers[message.rank] = sender
         match message:
@@ -227,7 +229,7 @@ def run_server(
                 config, Role.SERVER, endpoint=endpoint, wanted_rank=config.server_id, pid=os.getpid(),
                 host=socket.gethostname(), scheduler=scheduler_endpoint(config),
             )  # fmt: skip
-            machine = ServerMachine(
+            machine = ServerStateMachine(
                 config, member, transport.empty, compiler.submit, writer.submit, trace.step if trace else None,
                 in_parallel,
             )  # fmt: skip

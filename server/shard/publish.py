@@ -31,7 +31,7 @@ from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Array
 from kvstore.server.shard.history import Difference
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 
 def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = True) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from kvstore.network.messages.participation import AnnouncePosition, Position
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 KEPT_POSITIONS = 64
 """A server that holds no chunk of the keys cannot tell which positions are past."""

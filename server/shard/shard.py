@@ -30,8 +30,6 @@ from kvstore.errors import (
     PeerLostError,
     ProtocolError,
 )
-from kvstore.machines.machine import Action, Send
-from kvstore.machines.trace import Timer
 from kvstore.network import messages
 from kvstore.network.messages import (
     AssignEntry,
@@ -45,6 +43,8 @@ from kvstore.network.messages import (
 from kvstore.network.messages.broadcast import Supply
 from kvstore.network.messages.participation import AnnouncePosition
 from kvstore.network.messages.rows import ROWS, ReadRows, WriteRows
+from kvstore.runtime.state_machine import Action, Send
+from kvstore.runtime.trace import Timer
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
 from kvstore.server.shard.installed_optimizer import InstalledOptimizer
@@ -64,7 +64,7 @@ from kvstore.server.shard.stored import (
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
 from kvstore.server.shard.waiting import Lack, Outbox, Waiter, Waiting
 from kvstore.server.shard.workers import Workers
-from kvstore.terms import Frame, Key, PatientRequest, Role
+from kvstore.shared_types import Frame, Key, PatientRequest, Role
 from kvstore.values.chunks import chunk_range
 from kvstore.values.dtypes import accumulator, named_dtype
 
@@ -139,7 +139,7 @@ class Shard:
             case Supply():
                 self._supply(sender, message, frames)
             case messages.Declare():
-                if self.workers.replace(message.rank, message.life, sender):
+                if self.workers.replace(message.rank, message.incarnation, sender):
                     self._forget_pieces(message.rank)
                     self._forget_versions(message.rank)
                     self._after_loss()
@@ -290,7 +290,7 @@ class Shard:
             return partial(self._late_pull, message, entry)
         (stored, chunk), rank = found, message.rank
         done = chunk.done[stored.whose(rank)] >= entry.round
-        error = self._updates.why_void(stored, chunk, rank, entry.told, entry.round)
+        error = self._updates.why_aborted(stored, chunk, rank, entry.told, entry.round)
         if error is None and not done:
             error = self._updates.why_never(stored, chunk)
         if error is not None:
@@ -399,7 +399,7 @@ class Shard:
         return StoredChunk(entry.key, entry.chunk, start, master, value, entry.epoch, sequence)
 
     def _declare(self, sender: str, message: messages.Declare, now: float) -> Lack | None:
-        if message.life and not self.workers.has_place(message.rank, sender):
+        if message.incarnation and not self.workers.has_place(message.rank, sender):
             return None  # it died, and nobody waits for the answer
         if message.defines:
             self._define(message)

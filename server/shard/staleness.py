@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
-from kvstore.terms import OnStale
+from kvstore.shared_types import OnStale
 
 MOST = 1024
 """Pushes that are this many updates old or older are counted together."""

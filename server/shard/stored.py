@@ -25,7 +25,7 @@ from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, ValueEnt
 from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.aggregate import Aggregate, Array
 from kvstore.server.shard.history import Difference, History
-from kvstore.terms import Frame, Key, Number, OnStale
+from kvstore.shared_types import Frame, Key, Number, OnStale
 from kvstore.values.chunks import chunk_count, chunk_range
 from kvstore.values.digests import ZEROS, digest_of
 from kvstore.values.dtypes import accumulator, named_dtype

@@ -21,7 +21,7 @@ The other cases are variations of this:
 - A push that arrives twice is ignored. Pushes of later rounds wait in open rounds of their own.
 - A worker that refuses to push sends the reason instead, and a push may be refused here. Either makes the round void:
   it counts as any other, but the value stays as it is. The same happens when the optimizer fails. Each worker is told
-  of it at a pull (`Updates.why_void`).
+  of it at a pull (`Updates.why_aborted`).
 - An asynchronous key has no common rounds. Each push is applied at once, those of one worker in their order, unless it
   is too stale (`staleness`). The same functions do this, with the worker's rank in place of `JOINT`, and a refusal
   concerns that one push.
@@ -53,9 +53,9 @@ from kvstore.errors import (
     ProtocolError,
     ServerError,
 )
-from kvstore.machines.trace import SUM, Timer
 from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer
+from kvstore.runtime.trace import SUM, Timer
 from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, NewArray
 from kvstore.server.shard.publish import publish
 from kvstore.server.shard.rows.chunk import RowChunk, RowRound
@@ -63,7 +63,7 @@ from kvstore.server.shard.screen import Screen
 from kvstore.server.shard.staleness import Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.workers import Workers
-from kvstore.terms import Frame, Key, OnStale, Role
+from kvstore.shared_types import Frame, Key, OnStale, Role
 
 MAX_ROUNDS_AHEAD = 256
 """A push that is further ahead of the slowest worker is not kept: the server asks for it again later."""
@@ -269,7 +269,9 @@ class Updates:
             return [] if there else [whose]
         return self.workers.awaited(stored.key, number, there)
 
-    def why_void(self, stored: StoredKey, chunk: StoredChunk, rank: int, told: int, until: int) -> KVStoreError | None:
+    def why_aborted(
+        self, stored: StoredKey, chunk: StoredChunk, rank: int, told: int, until: int
+    ) -> KVStoreError | None:
         """Return the error of the first void round, or asynchronous push of `rank`, after `told` and up to `until`."""
         voids = {place: open_round.error for place, open_round in chunk.open.items() if open_round.error is not None}
         if not (voids or chunk.failures):

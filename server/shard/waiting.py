@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
 from kvstore.network.wire import batched
-from kvstore.terms import Failure, Frame
+from kvstore.runtime.state_machine import Action, Send
+from kvstore.shared_types import Failure, Frame
 
 Lack: TypeAlias = Callable[[], KVStoreError]
 """Makes the error for a request that times out, which says what it was waiting for."""

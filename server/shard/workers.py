@@ -1,7 +1,7 @@
 """Whose pushes one server waits for, while workers are lost and other processes take their places. Pure.
 
 Without `min_workers`, every round needs every worker. With it, rounds go on without a lost worker while at least so
-many are left. The process that takes its place has a higher `life` number, by which the server tells it from its
+many are left. The process that takes its place has a higher `incarnation` number, by which the server tells it from its
 predecessor, should that wake up. Nobody waits for the newcomer until it enters the rounds of a key, which it does just
 before its first push (`kvstore/distributed/startup/assign`).
 
@@ -15,7 +15,7 @@ import math
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Assign, Declare, Gone, Message, Pull, Push, ReadState, WriteState
 from kvstore.network.messages.rows import ReadRows, WriteRows
-from kvstore.terms import Key, Role
+from kvstore.shared_types import Key, Role
 
 _OF_VALUES = (Push, Pull, Assign, Declare, ReadState, WriteState, ReadRows, WriteRows)
 
@@ -33,23 +33,23 @@ class Workers:
         """For each key, the round from which a rank that was lost counts again; infinity until it has entered."""
         self._late: dict[Key, set[int]] = {}
         self._successors: dict[int, tuple[int, str]] = {}
-        """The life and the address of each process that has taken the place of a lost worker."""
+        """The incarnation and the address of each process that has taken the place of a lost worker."""
 
     def lose(self, gone: Gone) -> bool:
         """Note that a worker is out. False if that is known, or if another process has its place."""
-        life, _ = self._successors.get(gone.rank, (0, ""))
-        if gone.rank in self.gone or gone.life < life:
+        incarnation, _ = self._successors.get(gone.rank, (0, ""))
+        if gone.rank in self.gone or gone.incarnation < incarnation:
             return False
         self.gone[gone.rank] = gone
         self._vacate(gone.rank)
         return True
 
-    def replace(self, rank: int, life: int, sender: str) -> bool:
+    def replace(self, rank: int, incarnation: int, sender: str) -> bool:
         """Let a process have the place of a lost worker. False if it has it already, or is the rank's first."""
-        if life <= self._successors.get(rank, (0, ""))[0]:
+        if incarnation <= self._successors.get(rank, (0, ""))[0]:
             return False
         self.gone.pop(rank, None)
-        self._successors[rank] = life, sender
+        self._successors[rank] = incarnation, sender
         self._vacate(rank)
         return True
 
@@ -117,10 +117,10 @@ class Workers:
         if not self.min_workers or not isinstance(message, _OF_VALUES):
             return
         gone = self.gone.get(message.rank)
-        if gone and gone.lost and not (isinstance(message, Declare) and message.life > gone.life):
+        if gone and gone.lost and not (isinstance(message, Declare) and message.incarnation > gone.incarnation):
             text = f"worker {message.rank} was declared lost, and rounds have continued without it"
             raise PeerLostError(text, role=Role.WORKER.value, rank=message.rank)
-        life, successor = self._successors.get(message.rank, (0, sender))
-        if sender != successor and not (isinstance(message, Declare) and message.life > life):
+        incarnation, successor = self._successors.get(message.rank, (0, sender))
+        if sender != successor and not (isinstance(message, Declare) and message.incarnation > incarnation):
             text = f"worker {message.rank} was declared lost, and another process has replaced it"
             raise PeerLostError(text, role=Role.WORKER.value, rank=message.rank)

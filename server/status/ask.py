@@ -16,7 +16,7 @@ from kvstore.network.addresses import GATEWAY, choose_endpoint, scheduler_endpoi
 from kvstore.network.messages import AskStatus, Failed, ProcessStatus, Status
 from kvstore.network.wire import Wire
 from kvstore.server.launch.output import name
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 T = TypeVar("T")
 GONE = ("left", "lost", "vacant")

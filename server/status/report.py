@@ -23,11 +23,11 @@ from kvstore.errors import ConfigError, to_wire
 from kvstore.network.messages import Status
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.optimizer.spec import spec_from_json
-from kvstore.parameters import allowed_values, fields_of
 from kvstore.server.launch.output import counted, name
 from kvstore.server.status.ask import Finding, JobStatus
 from kvstore.server.tables import console, percentage, plain, ratio, size, table
-from kvstore.terms import Role
+from kvstore.shared_types import Role
+from kvstore.validation import allowed_values, fields_of
 
 _SHOWN = 32
 """Up to this number of workers, every link is shown by a character; above it, fast links are counted."""

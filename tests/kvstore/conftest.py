@@ -15,14 +15,14 @@ import pytest
 
 from kvstore.config import Config, read_config
 from kvstore.distributed.store import DistStore
-from kvstore.machines.loop import Loop
-from kvstore.machines.member import Member
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint, split_tcp
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.member import Member
 from kvstore.server.scheduler.elastic import membership_of
-from kvstore.server.shard.node import ServerMachine
-from kvstore.terms import Role
+from kvstore.server.shard.node import ServerStateMachine
+from kvstore.shared_types import Role
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class Job:
 
     def __init__(self) -> None:
         self.stores: list[DistStore] = []
-        self.machines: list[ServerMachine] = []
+        self.machines: list[ServerStateMachine] = []
         self._stop = threading.Event()
         self._threads: list[threading.Thread] = []
 
@@ -108,7 +108,7 @@ class Job:
         member = Member(
             config, Role.SERVER, endpoint=endpoint, wanted_rank=config.server_id, scheduler=scheduler_endpoint(config)
         )
-        machine = ServerMachine(config, member)
+        machine = ServerStateMachine(config, member)
         self.machines.append(machine)
         loop = Loop(machine, transport, Wire(config.job, config.limits), tick_every=0.02)
         loop.perform(machine.member.join(time.monotonic()))

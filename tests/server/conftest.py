@@ -21,10 +21,8 @@ from kvstore.distributed.key import Destination, DistKey
 from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Part, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import assignments, declarations
-from kvstore.distributed.worker import WorkerMachine
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import NonFiniteError
-from kvstore.machines.machine import SCHEDULER, Send
-from kvstore.machines.member import Member
 from kvstore.network.messages import (
     Ack,
     Assign,
@@ -46,11 +44,13 @@ from kvstore.network.messages import (
 )
 from kvstore.network.wire import Wire
 from kvstore.optimizer.spec import make_spec, spec_to_json
+from kvstore.runtime.member import Member
+from kvstore.runtime.state_machine import SCHEDULER, Send
 from kvstore.server.launch.plan import Plan
 from kvstore.server.scheduler.elastic import membership_of
-from kvstore.server.shard.node import ServerMachine
+from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
-from kvstore.terms import Failure, Frame, Key, Role
+from kvstore.shared_types import Failure, Frame, Key, Role
 from kvstore.values.arrays import describe
 from tests.simulator.invariants import check
 from tests.simulator.network import Faults
@@ -158,9 +158,9 @@ class Worker:
             before.staleness, before.on_stale, first=before.first, sync=cluster.sync, average=cluster.average,
         )  # fmt: skip
         new.follow(self.policy)
-        life = cluster.simulator.machine(self.name).member.life
+        incarnation = cluster.simulator.machine(self.name).member.incarnation
         for enters in itertools.chain([False], itertools.repeat(True)):  # first it learns the round, then it enters
-            asked = declarations([new], life, enters=enters)
+            asked = declarations([new], incarnation, enters=enters)
             cluster.wait([self.submit(f"entry to {key!r}", asked)])
             told = {entry.round for request in asked if request.answer for entry in request.answer[0].entries}
             if enters and told == {new.round}:
@@ -246,18 +246,18 @@ class Cluster:
             self.add(worker.name, self.worker(worker.rank))
         self.run_until(lambda: all(self.session(worker.name) for worker in self.workers), 60.0, "the start")
 
-    def server(self, rank: int | None) -> ServerMachine:
+    def server(self, rank: int | None) -> ServerStateMachine:
         endpoint = f"memory://server-{rank}"
         member = Member(
             self.config, Role.SERVER, endpoint=endpoint, wanted_rank=rank, host="h", scheduler="memory://scheduler"
         )
-        return ServerMachine(self.config, member)
+        return ServerStateMachine(self.config, member)
 
-    def worker(self, rank: int | None) -> WorkerMachine:
+    def worker(self, rank: int | None) -> WorkerStateMachine:
         member = Member(self.config, Role.WORKER, wanted_rank=rank, host="h", scheduler="memory://scheduler")
-        return WorkerMachine(self.config, member)
+        return WorkerStateMachine(self.config, member)
 
-    def add(self, name: str, machine: ServerMachine | WorkerMachine, listen_as: str | None = None) -> None:
+    def add(self, name: str, machine: ServerStateMachine | WorkerStateMachine, listen_as: str | None = None) -> None:
         self.simulator.add(name, machine, listen_as=listen_as, wire=Wire("job"))
         self.simulator.call(name, lambda machine: machine.member.join(self.simulator.now))
 

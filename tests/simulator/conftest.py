@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from tests.simulator.network import Faults, Network
 from tests.simulator.transport import MemoryTransport
 

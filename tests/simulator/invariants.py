@@ -8,8 +8,8 @@ from typing import Any
 
 from kvstore.distributed.session.lane import Lane
 from kvstore.distributed.session.session import Session
-from kvstore.distributed.worker import WorkerMachine
-from kvstore.machines.member import Member, MemberState
+from kvstore.distributed.worker import WorkerStateMachine
+from kvstore.runtime.member import Member, MemberState
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.server.gossip.gather import Gathering
 from kvstore.server.gossip.training import Training
@@ -18,11 +18,11 @@ from kvstore.server.scheduler.admission import count
 from kvstore.server.scheduler.collective import Collective
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.scheduler.process import State
-from kvstore.server.shard.node import ServerMachine
+from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import Updates
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.values.dtypes import accumulator
 
 
@@ -119,7 +119,7 @@ def _(gathering: Gathering) -> None:
 
 
 @check.register
-def _(machine: WorkerMachine) -> None:
+def _(machine: WorkerStateMachine) -> None:
     check(machine.member)
     if machine.session is not None:
         check(machine.session)
@@ -145,7 +145,7 @@ def _(lane: Lane) -> None:
 
 
 @check.register
-def _(machine: ServerMachine) -> None:
+def _(machine: ServerStateMachine) -> None:
     check(machine.member)
     check(machine.shard)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 Deliver = Callable[[str, list[Frame]], object]
 
@@ -66,7 +66,7 @@ class Parcel:
 class Link:
     """A connection that `connector` opened to `endpoint` as `name`.
 
-    `life` increases whenever the connection opens or breaks; events of an earlier life are ignored.
+    `incarnation` increases whenever the connection opens or breaks; events of an earlier incarnation are ignored.
     """
 
     connector: Port
@@ -74,7 +74,7 @@ class Link:
     endpoint: str
     acceptor: Port | None = None
     wanted: bool = True
-    life: int = 0
+    incarnation: int = 0
     queue: deque[Parcel] = field(default_factory=deque)
     undelivered: list[tuple[bool, Parcel]] = field(default_factory=list)
     busy_until: dict[bool, float] = field(default_factory=lambda: {True: 0.0, False: 0.0})
@@ -100,7 +100,7 @@ class Network:
         self.note(f"{port.node} opens {name} at {endpoint}")
         link = port.outbound[name] = Link(port, name, endpoint)
         self._links[id(link)] = link
-        self.clock.after(self.random.uniform(*self.faults.delay), self._attempt, link, link.life)
+        self.clock.after(self.random.uniform(*self.faults.delay), self._attempt, link, link.incarnation)
 
     def transmit(self, link: Link, outward: bool, parcel: Parcel) -> None:
         """Put a message on a standing connection, `outward` from the one who opened it."""
@@ -113,7 +113,7 @@ class Network:
             delay += self.random.uniform(0.0, faults.stall_seconds)
         due = link.busy_until[outward] = max(link.busy_until[outward], self.clock.now + delay)
         for _ in range(2 if faults.duplicate and chance() < faults.duplicate else 1):
-            self.clock.at(due, self._arrive, link, link.life, outward, parcel)
+            self.clock.at(due, self._arrive, link, link.incarnation, outward, parcel)
 
     def sever(self, link: Link) -> None:
         """Break a connection: what is under way is lost; it is opened again later if its opener still lives."""
@@ -123,9 +123,11 @@ class Network:
                 del link.acceptor.inbound[link.connector.node]
         link.acceptor, link.blocked_since = None, None
         link.undelivered.clear()
-        link.life += 1
+        link.incarnation += 1
         if link.wanted:
-            self.clock.after(self.faults.reconnect * self.random.uniform(0.5, 1.5), self._attempt, link, link.life)
+            self.clock.after(
+                self.faults.reconnect * self.random.uniform(0.5, 1.5), self._attempt, link, link.incarnation
+            )
             self.clock.after(0.0, self._tell, link)
 
     def shut(self, port: Port, flush: float) -> None:
@@ -154,17 +156,17 @@ class Network:
         self._cuts.discard(frozenset((a, b)))
         self._update_blocked_links()
 
-    def _attempt(self, link: Link, life: int) -> None:
-        if not link.wanted or link.life != life:
+    def _attempt(self, link: Link, incarnation: int) -> None:
+        if not link.wanted or link.incarnation != incarnation:
             return
         acceptor = self.endpoints.get(link.endpoint)
         if acceptor is None or acceptor.frozen or link.connector.frozen or self._is_cut(link.connector, acceptor):
-            self.clock.after(self.faults.reconnect, self._attempt, link, life)
+            self.clock.after(self.faults.reconnect, self._attempt, link, incarnation)
             return
         older = acceptor.inbound.get(link.connector.node)
         if older is not None:
             self._discard(older)
-        link.acceptor, link.life = acceptor, life + 1
+        link.acceptor, link.incarnation = acceptor, incarnation + 1
         link.busy_until = {True: 0.0, False: 0.0}
         acceptor.inbound[link.connector.node] = link
         self.note(f"{link.connector.node} --- {acceptor.node}  connected")
@@ -177,8 +179,8 @@ class Network:
         elif link.wanted and not link.connector.closed:
             link.connector.broken(link.name)
 
-    def _arrive(self, link: Link, life: int, outward: bool, parcel: Parcel) -> None:
-        if link.life != life or link.acceptor is None:
+    def _arrive(self, link: Link, incarnation: int, outward: bool, parcel: Parcel) -> None:
+        if link.incarnation != incarnation or link.acceptor is None:
             return  # the connection broke while the message was under way
         receiver = link.acceptor if outward else link.connector
         if receiver.frozen or self._is_cut(link.connector, link.acceptor):
@@ -205,19 +207,19 @@ class Network:
             blocked = link.acceptor.frozen or link.connector.frozen or self._is_cut(link.connector, link.acceptor)
             if blocked and link.blocked_since is None:
                 link.blocked_since = self.clock.now
-                self.clock.after(self.faults.silence, self._give_up, link, self.clock.now, link.life)
+                self.clock.after(self.faults.silence, self._give_up, link, self.clock.now, link.incarnation)
             elif not blocked and link.blocked_since is not None:
                 link.blocked_since = None
                 self._release(link)
 
     def _release(self, link: Link) -> None:
         undelivered, link.undelivered = link.undelivered, []
-        life = link.life
+        incarnation = link.incarnation
         for outward, parcel in undelivered:
-            self._arrive(link, life, outward, parcel)
+            self._arrive(link, incarnation, outward, parcel)
 
-    def _give_up(self, link: Link, since: float, life: int) -> None:
-        if link.blocked_since == since and link.life == life:
+    def _give_up(self, link: Link, since: float, incarnation: int) -> None:
+        if link.blocked_since == since and link.incarnation == incarnation:
             self.sever(link)
 
     def _disconnect_port(self, port: Port, links: list[Link]) -> None:

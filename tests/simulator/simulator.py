@@ -20,11 +20,11 @@ from itertools import islice
 from typing import Any
 
 from kvstore.errors import ProtocolError
-from kvstore.machines.loop import Loop
-from kvstore.machines.machine import Action, Connect, Machine, Send
 from kvstore.network.messages import Message
 from kvstore.network.wire import Wire
-from kvstore.terms import Frame
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.state_machine import Action, Connect, Send, StateMachine
+from kvstore.shared_types import Frame
 from tests.simulator.invariants import check
 from tests.simulator.network import Faults, Network, SimulatedClock
 from tests.simulator.transport import MemoryTransport
@@ -58,7 +58,7 @@ class _Process(Loop):
     transport: MemoryTransport
 
     def __init__(
-        self, simulator: Simulator, name: str, lives: int, machine: Machine, listen_as: str | None,
+        self, simulator: Simulator, name: str, lives: int, machine: StateMachine, listen_as: str | None,
         connect: Mapping[str, str], wire: Wire,
     ) -> None:  # fmt: skip
         self.simulator, self.name, self.lives = simulator, name, lives
@@ -152,7 +152,7 @@ class Simulator:
     def add(
         self,
         name: str,
-        machine: Machine,
+        machine: StateMachine,
         listen_as: str | None = None,
         connect: Mapping[str, str] | None = None,
         wire: Wire | None = None,
@@ -162,7 +162,7 @@ class Simulator:
             raise AssertionError(f"{name!r} was added before: use restart for a new process in its place")
         self._launch(name, 1, machine, listen_as, connect or {}, wire or Wire())
 
-    def restart(self, name: str, machine: Machine, wire: Wire | None = None) -> None:
+    def restart(self, name: str, machine: StateMachine, wire: Wire | None = None) -> None:
         """Start a new process in place of `name` (killed first if it lives), on the same endpoints."""
         old = self._processes[name]
         self.kill(name)
@@ -269,7 +269,13 @@ class Simulator:
         self._story.append(_Event(self.now, node, arrow, peer, message))
 
     def _launch(
-        self, name: str, lives: int, machine: Machine, listen_as: str | None, connect: Mapping[str, str], wire: Wire
+        self,
+        name: str,
+        lives: int,
+        machine: StateMachine,
+        listen_as: str | None,
+        connect: Mapping[str, str],
+        wire: Wire,
     ) -> None:
         process = _Process(self, name, lives, machine, listen_as, connect, wire)
         self._processes[name] = process

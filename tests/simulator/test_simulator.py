@@ -9,10 +9,10 @@ from operator import methodcaller
 import pytest
 
 from kvstore.errors import ArrayError
-from kvstore.machines.machine import Action, Adopt, Connect, Send
 from kvstore.network.messages import Ack, Failed, Message, Probe, Push, Register
 from kvstore.network.wire import Wire
-from kvstore.terms import Frame, Role
+from kvstore.runtime.state_machine import Action, Adopt, Connect, Send
+from kvstore.shared_types import Frame, Role
 from tests.simulator.network import Faults
 from tests.simulator.simulator import Simulator
 

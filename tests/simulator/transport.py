@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Sequence
 
 from kvstore.errors import AddressError
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from tests.simulator.network import Deliver, Link, Network, Parcel, Port
 
 SCHEME = "memory://"

@@ -25,8 +25,8 @@ from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.parameters import as_stored
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.launchers.process_group import new_subgroups
+from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
-from kvstore.terms import BROADCAST
 from kvstore.values.dtypes import NDArray
 
 PIECE_BYTES = 2**24

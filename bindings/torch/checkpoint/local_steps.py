@@ -34,7 +34,7 @@ from kvstore.bindings.torch.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile
 from kvstore.errors import CheckpointError
-from kvstore.terms import BROADCAST
+from kvstore.shared_types import BROADCAST
 
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.layout import Layout

@@ -12,7 +12,7 @@ from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns, hook_facto
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.bindings.torch.store import BindingKeys, Compression, Store, check_settings, open_store, propagating
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 from torch import Tensor, nn
 from torch.futures import Future
 

@@ -36,8 +36,8 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ClosedError, ConfigError, MismatchError
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.settings import OUTLIER_FACTOR
-from kvstore.parameters import convert_value
 from kvstore.store import KVStore
+from kvstore.validation import convert_value
 from torch import Tensor
 
 log = logging.getLogger("kvstore")

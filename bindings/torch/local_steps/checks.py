@@ -17,7 +17,7 @@ from kvstore.bindings.torch.edits import FrozenEdits
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
 from kvstore.bindings.torch.replicas import reconcile
 from kvstore.errors import ConfigError, KVStoreError
-from kvstore.machines.thread import AtExit
+from kvstore.runtime.thread import AtExit
 from kvstore.store import KVStore
 from torch import Tensor
 

@@ -30,7 +30,7 @@ from kvstore.bindings.torch.store import broadcast_tensors
 from kvstore.config import read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError, OperationTimeoutError
-from kvstore.terms import BROADCAST
+from kvstore.shared_types import BROADCAST
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 import msgspec
 import numpy as np
 
+from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
-from kvstore.terms import BROADCAST
 
 POLL_SECONDS = 0.1
 

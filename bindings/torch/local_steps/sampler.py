@@ -8,7 +8,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from kvstore.bindings.torch.local_steps.binding import LocalSteps
-from kvstore.parameters import convert_value, wrong_parameter
+from kvstore.validation import convert_value, wrong_parameter
 from torch.utils.data import Sampler
 
 _OWNER = "ElasticSampler"

@@ -31,8 +31,8 @@ from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
 from kvstore.local_steps.sampling.rider import SampleRider
 from kvstore.local_steps.step_count import record_round, steps_after
+from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.terms import Key
 from kvstore.values.arrays import Template, like
 from kvstore.values.dtypes import NDArray
 from torch import Tensor, as_tensor, nn

@@ -26,7 +26,7 @@ from kvstore.compression.kernels.reference.balanced import (
 from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.kernels.reference.eden import LEAST_WIDTH, largest_scale, levels_of, padded_size
 from kvstore.compression.kernels.reference.twobit import Floats, Words
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 Codes: TypeAlias = NDArray[np.uint8]
 

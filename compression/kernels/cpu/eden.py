@@ -20,7 +20,7 @@ from kvstore.compression.kernels.cpu.pointers import float32, jit, read, uint32,
 from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.kernels.reference.eden import LOW, UNIT, largest_scale, levels_of, padded_size
 from kvstore.compression.kernels.reference.twobit import Floats, Words
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 Doubles: TypeAlias = NDArray[np.float64]
 

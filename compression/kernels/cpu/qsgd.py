@@ -17,7 +17,7 @@ from kvstore.compression.kernels.cpu.philox import GROUP, fill_dither
 from kvstore.compression.kernels.cpu.pointers import AHEAD, float32, jit, prefetch, read, uint8, uint32, write
 from kvstore.compression.kernels.reference.dense import LANES
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _BLOCK = 512
 

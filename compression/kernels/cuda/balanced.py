@@ -18,7 +18,7 @@ from kvstore.compression.kernels.reference.balanced import (
     row_count,
     scales_of,
 )
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 _LANES = 32
 """Threads that share the sum of one row or column."""

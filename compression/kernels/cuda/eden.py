@@ -9,7 +9,7 @@ from kvstore.compression.conversions import moved_to
 from kvstore.compression.kernels.cuda.device import check, launch
 from kvstore.compression.kernels.reference.dense import blocks_of
 from kvstore.compression.kernels.reference.eden import LEVELS, largest_scale, levels_of, padded_size
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 
 def encode(

@@ -18,7 +18,7 @@ import numpy as np
 
 from kvstore.compression.codec import Array
 from kvstore.compression.conversions import moved_to
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 ONE = 253
 """The index of 1.0 in `SCALES`."""

@@ -19,7 +19,7 @@ from kvstore.compression.codec import Array
 from kvstore.compression.conversions import moved_to
 from kvstore.compression.kernels.philox import words
 from kvstore.compression.kernels.reference.dense import lane_sums
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 LEAST_WIDTH = 64
 """Elements of the smallest block."""

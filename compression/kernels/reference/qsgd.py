@@ -15,7 +15,7 @@ from kvstore.compression.kernels.codings import Levels
 from kvstore.compression.kernels.philox import dither16
 from kvstore.compression.kernels.reference.dense import LANES, blocks_of, lane_sums
 from kvstore.compression.kernels.reference.twobit import Bytes, Floats
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 
 def quantise(x: Floats, d: int, s: int, l2: bool, key: int, chunk: int) -> tuple[Floats, Levels]:

@@ -18,7 +18,7 @@ from torch import Tensor
 from kvstore.compression.kernels.philox import words
 from kvstore.compression.kernels.reference.eden import bounds_of, largest_scale, last_width, levels_of, padded_size
 from kvstore.compression.kernels.torch.tensors import Fragments, as_bytes, has_float64, upload, widest_float
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 Streams = Sequence[tuple[int, int]]
 """For each chunk, the key and the chunk number of the Philox stream of its rotation."""

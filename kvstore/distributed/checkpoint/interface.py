@@ -22,7 +22,7 @@ from kvstore.distributed.checkpoint.save import Saver
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
-from kvstore.distributed.worker import WorkerMachine
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import (
     CheckpointError,
     ConfigError,
@@ -31,8 +31,8 @@ from kvstore.errors import (
     PeerLeftError,
     PeerLostError,
 )
-from kvstore.machines.machine import server_address
-from kvstore.terms import Key, Role
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import Key, Role
 from kvstore.values.dtypes import NDArray
 
 
@@ -42,7 +42,7 @@ class DistCheckpoints(Checkpoints):
     def __init__(
         self,
         config: Config,
-        machine: WorkerMachine,
+        machine: WorkerStateMachine,
         calls: Calls,
         settings: JobSettings,
         keys: Mapping[Key, DistKey],
@@ -57,7 +57,7 @@ class DistCheckpoints(Checkpoints):
         self.round_offset = 0
         """The rounds of the training before this job."""
         self.resumption: Resumption | None = None
-        replacement = self._member.life > 0
+        replacement = self._member.incarnation > 0
         self.elastic, self.is_newcomer = bool(config.max_workers), replacement
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
@@ -144,7 +144,7 @@ class DistCheckpoints(Checkpoints):
 
     def _barrier(self) -> None:
         """Wait until no rank changes anything. After a worker has gone, the remaining state can still be saved."""
-        if self._member.life > 0:
+        if self._member.incarnation > 0:
             raise NotSupportedError(
                 f"rank {self._member.rank} is a replacement worker, and cannot take part in save or load: launch the "
                 "job with --checkpoint-dir instead", rank=self._member.rank,

@@ -23,7 +23,7 @@ from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import own_optimizer
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.progress import check_user_state
 from kvstore.values.state import CODEC
 

@@ -33,12 +33,12 @@ from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
-from kvstore.distributed.worker import WorkerMachine
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import server_address
 from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot
-from kvstore.terms import Key
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import Key
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
 
@@ -55,7 +55,7 @@ class PeriodicWriter:
     """One worker's part in periodic checkpoints."""
 
     def __init__(
-        self, worker: WorkerState, config: Config, machine: WorkerMachine, round_offset: int, enabled: bool
+        self, worker: WorkerState, config: Config, machine: WorkerStateMachine, round_offset: int, enabled: bool
     ) -> None:
         """`round_offset`: the rounds of the training before this job."""
         self.enabled = enabled

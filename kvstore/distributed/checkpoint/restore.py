@@ -18,7 +18,7 @@ from kvstore.distributed.checkpoint.worker_state import WorkerState, is_incremen
 from kvstore.distributed.key import DistKey
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.state import CODEC
 
 log = logging.getLogger("kvstore")

@@ -27,7 +27,7 @@ from kvstore.distributed.checkpoint.worker_state import WorkerState, codec_state
 from kvstore.distributed.key import DistKey
 from kvstore.errors import CheckpointError
 from kvstore.optimizer.spec import Optimizer, OptimizerSpec, create_optimizer, with_learning_rate
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.arrays import check_match, host_view
 from kvstore.values.state import OPTIMIZER, VALUE, Arrays, below, prefixed
 

@@ -28,7 +28,7 @@ from kvstore.checkpoint.state import note_rounds, save_state
 from kvstore.distributed.checkpoint.server_state import read_states
 from kvstore.distributed.checkpoint.worker_state import WORKERS, WorkerState, has_increments
 from kvstore.errors import CheckpointError, ConfigError, KVStoreError, PeerLeftError, PeerLostError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.progress import UserState
 from kvstore.values.state import SERVER_INCREMENTS
 

@@ -15,10 +15,10 @@ from kvstore.distributed.operation import Answer, Request
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import streamed_arrays, write_table
 from kvstore.errors import OperationTimeoutError
-from kvstore.machines.machine import server_address
 from kvstore.network.messages import ReadState, WriteState
 from kvstore.optimizer.spec import spec_from_json
-from kvstore.terms import Key
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import Key
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import as_bytes_view
 from kvstore.values.state import (

@@ -12,7 +12,7 @@ from kvstore.distributed.calls import Calls
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.arrays import encoder_state
 from kvstore.values.state import CODEC, RESIDUAL, SERVER_INCREMENTS, Arrays
 

@@ -35,10 +35,10 @@ from kvstore.distributed.hierarchy.identical import IdenticalGradients
 from kvstore.distributed.hierarchy.peers import Peers, connect
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError
-from kvstore.machines.handle import Handle
-from kvstore.machines.interrupts import held, interruptible
-from kvstore.parameters import convert_timeout
-from kvstore.terms import Failure, Key, Role
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.interrupts import held, interruptible
+from kvstore.shared_types import Failure, Key, Role
+from kvstore.validation import convert_timeout
 from kvstore.values.arrays import host_view, sum_in_order, write_into
 from kvstore.values.dtypes import NDArray
 from kvstore.values.machine_sum import MachineSum

@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 
 from kvstore.errors import JoinError, KVStoreError
-from kvstore.terms import Failure, Key
+from kvstore.shared_types import Failure, Key
 from kvstore.values.dtypes import NDArray, as_bytes_view
 
 _NUMBER = struct.Struct("<I")

@@ -13,12 +13,12 @@ from kvstore.distributed.key import Destination, DistKey, NoDestination
 from kvstore.distributed.operation import Pull, Push
 from kvstore.distributed.rows.key import RowKey
 from kvstore.errors import ProtocolError
-from kvstore.machines.machine import server_address
 from kvstore.network.messages import PushEntry, ValueEntry
 from kvstore.network.messages.rows import OMITS_OWN, ROWS, RowQuery
 from kvstore.network.wire import frame_bytes
 from kvstore.optimizer.table import Selection
-from kvstore.terms import Frame
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import Frame
 from kvstore.values.dtypes import NDArray, from_bytes
 from kvstore.values.keys import returns_rows
 from kvstore.values.machine_sum import MachineSum

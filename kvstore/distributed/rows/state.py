@@ -12,11 +12,11 @@ import numpy as np
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import Request
 from kvstore.distributed.rows.key import RowKey
-from kvstore.machines.machine import server_address
 from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.network.messages.rows import ReadRows, Seed, WriteRows
 from kvstore.optimizer.spec import OptimizerSpec, spec_from_json
-from kvstore.terms import Frame
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import Frame
 from kvstore.values.dtypes import DType, NDArray, as_bytes_view, from_bytes, named_dtype
 from kvstore.values.rows import Rows, rows_to_frame
 from kvstore.values.seeded import SeededTable

@@ -17,11 +17,11 @@ from typing import Generic, TypeVar
 from kvstore.config import DEFAULT_CREDIT, Config
 from kvstore.distributed.operation import Operation, Pull, Push, Request, receiver_timeout
 from kvstore.errors import KVStoreError
-from kvstore.machines.machine import Action, Reconnect, Send
 from kvstore.network import messages
 from kvstore.network.bandwidth import Departure, LinkEstimate
 from kvstore.network.messages import ChunkEntry
-from kvstore.terms import MAX_ENTRIES, Key
+from kvstore.runtime.state_machine import Action, Reconnect, Send
+from kvstore.shared_types import MAX_ENTRIES, Key
 
 MAX_STRETCH = 1 << 20
 """How many times the usual credit pulls may have at most, see `Lane.stretch`."""

@@ -37,7 +37,7 @@ the delivery of its pushes, because the other workers wait for these rounds.
 Deadlines. An operation times out when nothing has moved for its timeout. Progress of this worker's own transfers
 extends all its operations. Progress of other workers extends an operation only if each process that it waits for has
 said so (`Progress`), so a broken link times out while the rest of the job goes on. Pulling the same version of a value
-over and over is no progress. The same notices keep an operation waiting for a busy worker (`machines/peer_wait`).
+over and over is no progress. The same notices keep an operation waiting for a busy worker (`runtime/peer_wait`).
 
 Memory. What is pushed is encoded, or copied, before it comes here, so the caller may change its arrays at once. Pulled
 values are written to the caller's arrays until the operation is done, and never after.
@@ -55,10 +55,6 @@ from kvstore.config import Config
 from kvstore.distributed.operation import Answer, Operation, Part, Pull, Push, Request, part_address
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
-from kvstore.machines.machine import SCHEDULER, Action, server_address
-from kvstore.machines.peer_wait import Stall
-from kvstore.machines.trace import DECODE, SEND, Timer
-from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import (
     Ack,
     Again,
@@ -73,7 +69,11 @@ from kvstore.network.messages import (
 )
 from kvstore.network.messages.broadcast import Compared
 from kvstore.network.messages.rows import ROWS
-from kvstore.terms import Frame, Key
+from kvstore.runtime.peer_wait import Stall
+from kvstore.runtime.state_machine import SCHEDULER, Action, server_address
+from kvstore.runtime.trace import DECODE, SEND, Timer
+from kvstore.runtime.transfer import Transfer
+from kvstore.shared_types import Frame, Key
 
 QUIET = 20.0
 """Seconds before the progress of a push or pull is shown: ordinary training steps print nothing."""

@@ -28,11 +28,11 @@ from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import write_value
 from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import ConfigError, KeyNotInitializedError, PeerLostError
-from kvstore.machines.machine import server_address
 from kvstore.network.messages import Assign, AssignEntry, Declare
 from kvstore.network.messages.participation import Position
 from kvstore.network.wire import batched, frame_bytes
-from kvstore.terms import MAX_ENTRIES, Frame, Role
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import MAX_ENTRIES, Frame, Role
 from kvstore.values.arrays import host_view
 from kvstore.values.chunks import Placement
 from kvstore.values.digests import ZEROS, is_zero
@@ -46,15 +46,15 @@ Supplied: TypeAlias = Mapping[tuple[DistKey, int], str]
 class Assigner:
     """One rank's part in giving keys their values. It remembers where each key lies."""
 
-    def __init__(self, calls: Calls, config: Config, rank: int, life: int) -> None:
-        """`life` says how many processes had this rank before, and were lost."""
-        self.entered = not life
+    def __init__(self, calls: Calls, config: Config, rank: int, incarnation: int) -> None:
+        """`incarnation` says how many processes had this rank before, and were lost."""
+        self.entered = not incarnation
         """Whether servers wait for the pushes of this worker."""
         self.positions: list[Position | None] = []
         """Where the training was, by the answers to the last declaration."""
         self._calls = calls
         self._rank = rank
-        self._life = life
+        self._incarnation = incarnation
         self._message_bytes = config.message_bytes
         self._placement = Placement(config.num_servers)
 
@@ -70,7 +70,7 @@ class Assigner:
 
     def check_new(self, new: Sequence[DistKey]) -> None:
         """Raise ConfigError if a replacement worker creates keys after its first push."""
-        if new and self._life and self.entered:
+        if new and self._incarnation and self.entered:
             raise ConfigError(
                 f"rank {self._rank} is a replacement worker, so it cannot know whether the job has key "
                 f"{new[0].key!r}: initialize all keys before the first push", key=new[0].key, rank=self._rank,
@@ -143,7 +143,7 @@ class Assigner:
             key = by_name[entry.definition.key]
             self._placement.first[key.key] = entry.definition.first
             key.place(entry.definition.first, entry.definition.on_one_server)
-            if self._life:
+            if self._incarnation:
                 key.round = key.heard = key.asked = max(key.round, entry.round)
                 key.epoch = max(key.epoch, entry.definition.epoch)
                 if entry.earlier is not None:
@@ -153,7 +153,7 @@ class Assigner:
         """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
         lost: set[str] = set()
         while True:
-            requests = [request for request in declarations(keys, self._life, **flags) if request.to not in lost]
+            requests = [request for request in declarations(keys, self._incarnation, **flags) if request.to not in lost]
             try:
                 return self._calls.run(what, requests)
             except PeerLostError as error:
@@ -188,7 +188,7 @@ def assignments(
 
 
 def declarations(
-    keys: Sequence[DistKey], life: int, *, defines: bool = False, enters: bool = False, withdraws: bool = False
+    keys: Sequence[DistKey], incarnation: int, *, defines: bool = False, enters: bool = False, withdraws: bool = False
 ) -> list[Request]:
     """Return the messages that tell all servers how this rank sees the keys; see `Declare`."""
     # An entry's `round` tells servers how often this worker has pushed, which is never if it has not entered.
@@ -197,7 +197,7 @@ def declarations(
     for start in range(0, len(keys), MAX_ENTRIES):
         message = Declare(
             sequence=0, rank=keys[0].rank, entries=entries[start : start + MAX_ENTRIES], timeout=UNTIL_DEADLINE,
-            life=life, defines=defines, enters=enters, withdraws=withdraws,
+            incarnation=incarnation, defines=defines, enters=enters, withdraws=withdraws,
         )  # fmt: skip
         requests += to_all_servers(keys[0].num_servers, message)
     return requests

@@ -27,12 +27,12 @@ from kvstore.distributed.operation import Request
 from kvstore.distributed.rows.parts import destination_of
 from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError, ProtocolError
-from kvstore.machines.machine import server_address
 from kvstore.network.addresses import is_on_this_machine
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.broadcast import Compared, HeldEntry, Supply, SupplyEntry
 from kvstore.network.wire import batched, frame_bytes
-from kvstore.terms import MAX_ENTRIES, Frame, Key
+from kvstore.runtime.state_machine import server_address
+from kvstore.shared_types import MAX_ENTRIES, Frame, Key
 from kvstore.values.arrays import host_view
 from kvstore.values.digests import ZEROS, combined, digest_of
 from kvstore.values.dtypes import NDArray, as_bytes_view

@@ -26,10 +26,10 @@ from kvstore.distributed.operation import Part, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import Assigner, declarations
 from kvstore.errors import JoinError
-from kvstore.machines.interrupts import interruptible
 from kvstore.network.messages import Declared
 from kvstore.network.messages.participation import AnnouncePosition, Position
-from kvstore.terms import Key
+from kvstore.runtime.interrupts import interruptible
+from kvstore.shared_types import Key
 from kvstore.values.participation import Entered, Participation
 
 log = logging.getLogger("kvstore")
@@ -67,7 +67,7 @@ def position_of(
 def steps_to_catch_up(
     destinations: Sequence[Destination],
     own: Position | None,
-    life: int,
+    incarnation: int,
     clock: Callable[[], float],
     optional: bool,
 ) -> Generator[Step, None, Position | None]:
@@ -82,14 +82,14 @@ def steps_to_catch_up(
     for key in keys:
         key.entered = False
         key.encoder.forget_unsent()  # it belongs to weights that are out of date
-    answers = yield from _ask(keys, life, withdraws=True)
+    answers = yield from _ask(keys, incarnation, withdraws=True)
 
     fastest, stalled = math.inf, 0
     while True:
         before, began = answers.rounds, clock()
         yield pull_parts(destinations, 0)
         seconds = clock() - began
-        answers = yield from _ask(keys, life)
+        answers = yield from _ask(keys, incarnation)
         missed = max(answers.rounds[name] - number for name, number in before.items())
         if missed <= 1 or seconds < SHORT_PASS:
             break
@@ -107,14 +107,14 @@ def steps_to_catch_up(
     seen = answers.position
     while seen is not None and not seen.final and answers.position == seen and answers.wait:
         yield max(answers.wait / POLLS, SHORTEST_POLL)
-        answers = yield from _ask(keys[:1], life)
+        answers = yield from _ask(keys[:1], incarnation)
 
     for _ in range(ENTRY_ATTEMPTS):
         own = _latest([own, answers.position])
         rounds = answers.rounds | (own.by_key() if own else {})
         for key in keys:
             key.round = key.heard = key.asked = rounds.get(key.key, key.round)
-        answers = yield from _ask(keys, life, enters=True)
+        answers = yield from _ask(keys, incarnation, enters=True)
         if all(answers.rounds[key.key] == key.round for key in keys):
             break
         if answers.position == own:  # a push has overtaken its announcement, after a lost connection
@@ -129,8 +129,8 @@ def steps_to_catch_up(
     return own
 
 
-def _ask(keys: Sequence[DistKey], life: int, **flags: bool) -> Generator[list[Request], None, _Answers]:
-    requests = declarations(keys, life, **flags)
+def _ask(keys: Sequence[DistKey], incarnation: int, **flags: bool) -> Generator[list[Request], None, _Answers]:
+    requests = declarations(keys, incarnation, **flags)
     yield requests
     answers = [cast(Declared, request.answer[0]) for request in requests if request.answer]
     rounds: dict[Key, int] = {}
@@ -154,15 +154,15 @@ class DistParticipation(Participation):
         locked: Callable[[], contextlib.AbstractContextManager[None]],
         skip_checkpoints: Callable[[], None],
         *,
-        life: int,
+        incarnation: int,
         replaceable: bool,
         grows: bool,
     ) -> None:
         """`replaceable`: workers may join the running job. `grows`: also in addition to those that it began with."""
         self._calls, self._assigner, self._keys, self._locked = calls, assigner, keys, locked
-        self._life, self._replaceable, self._grows = life, replaceable, grows
+        self._incarnation, self._replaceable, self._grows = incarnation, replaceable, grows
         self._skip_checkpoints = skip_checkpoints
-        self._behind = life > 0
+        self._behind = incarnation > 0
         self._position: Position | None = None
 
     @property
@@ -189,8 +189,8 @@ class DistParticipation(Participation):
             self._behind = True  # until it has succeeded
             destinations = [Destination(self._keys[name], [out]) for name, out in outs.items()]
             keys = [destination.key for destination in destinations]
-            optional = self._grows and self._life > 0 and self._position is None
-            steps = steps_to_catch_up(destinations, self._position, self._life, time.monotonic, optional)
+            optional = self._grows and self._incarnation > 0 and self._position is None
+            steps = steps_to_catch_up(destinations, self._position, self._incarnation, time.monotonic, optional)
             position = self._run(steps, keys)
             for destination in destinations:
                 destination.finish()

@@ -12,9 +12,9 @@ from kvstore.errors import CheckpointError
 from kvstore.local_steps.riders import Rider
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.reader import Reader
-from kvstore.parameters import wrong_parameter
+from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
-from kvstore.terms import BROADCAST
+from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import LEDGER
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from kvstore.network.messages.broadcast import Compared, Supply
+from kvstore.network.messages.collectives import Agree, Barrier
 from kvstore.network.messages.data import (
     AnnounceSnapshot,
     Assign,
@@ -34,15 +35,12 @@ from kvstore.network.messages.data import (
     WriteState,
 )
 from kvstore.network.messages.gossip import GossipMessage
+from kvstore.network.messages.launch import Attend, Orders
 from kvstore.network.messages.membership import (
-    Agree,
-    Attend,
-    Barrier,
     Beat,
     Exited,
     Gone,
     Leave,
-    Orders,
     Probe,
     Progress,
     Register,
@@ -62,7 +60,7 @@ __all__ = [
     "State", "Status", "TakeSnapshot", "ValueEntry", "Values", "Waiting", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.terms import Count, Entry, Key, Rank, Tagged, WorkerRequest
+from kvstore.shared_types import Count, Entry, Key, Rank, Tagged, WorkerRequest
 
 
 class HeldEntry(Entry, frozen=True):

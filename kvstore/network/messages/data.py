@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.network.messages.participation import Position
 from kvstore.network.messages.rows import RowQuery
-from kvstore.terms import (
+from kvstore.shared_types import (
     Bound,
     Count,
     Entry,
@@ -151,7 +151,7 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
-    """Tells a server how this worker sees keys; answered by Declared or Failed. `life`: see `Start`.
+    """Tells a server how this worker sees keys; answered by Declared or Failed. `incarnation`: see `Start`.
 
     With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
     for that one, and are compared with it. With `enters`, a worker that has joined, or was late, says that it pushes
@@ -159,7 +159,7 @@ class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
     """
 
     entries: list[KeyEntry]
-    life: Count = 0
+    incarnation: Count = 0
     defines: bool = False
     enters: bool = False
     withdraws: bool = False

@@ -1,16 +1,14 @@
-"""Messages between the scheduler and any process: joining, heartbeats, barriers and agreements."""
+"""Messages between the scheduler and any process: registration, heartbeats and the roster."""
 
 from __future__ import annotations
 
 from enum import StrEnum
 
-from kvstore.network.messages.broadcast import HeldEntry
 from kvstore.network.messages.gossip import Peer
 from kvstore.network.report import Report
-from kvstore.terms import (
+from kvstore.shared_types import (
     Count,
     Entry,
-    PatientRequest,
     Rank,
     Role,
     Seconds,
@@ -20,7 +18,7 @@ from kvstore.terms import (
 
 class Gone(Entry, frozen=True):
     """A process that is out: `lost` (died, `age` seconds after it was last heard of) or closed in good order.
-    `life`: how many processes had this rank before it. `replaced`: another one is on its way to this rank.
+    `incarnation`: how many processes had this rank before it. `replaced`: another one is on its way to this rank.
     `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure."""
 
     role: Role
@@ -28,7 +26,7 @@ class Gone(Entry, frozen=True):
     lost: bool
     age: float = 0.0
     exit_code: int | None = None
-    life: Count = 0
+    incarnation: Count = 0
     replaced: bool = False
     vacant: bool = False
 
@@ -37,7 +35,8 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     """First message of a worker or server, repeated until `Start` comes, and again when the scheduler was lost.
 
     `endpoint`: where the process listens. `rank`: the wanted one, None for any. `settings`: of a gossip worker, JSON
-    of `GossipSettings`. A process that was part of the job before names that `job`, the `rank` and the `life` that it
+    of `GossipSettings`. A process that was part of the job before names that `job`, the `rank` and the `incarnation`
+    that it
     had there (see `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and which ranks
     it knew to be `vacant`.
     """
@@ -53,7 +52,7 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     settings: str = ""
     job: str = ""
     round: Count = 0
-    life: Count = 0
+    incarnation: Count = 0
     trains: bool = False
     vacant: list[Gone] = []
 
@@ -67,7 +66,8 @@ class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):
 class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     """The receiver is in the job: its rank, and where the servers listen, by rank.
 
-    `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `life`: how many processes
+    `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `incarnation`: how many
+    processes
     had this rank before, and were lost. `gone`: as in `Roster`.
 
     A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
@@ -83,7 +83,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     round: Count = 0
     source: Peer | None = None
     min_workers: Count = 0
-    life: Count = 0
+    incarnation: Count = 0
     gone: list[Gone] = []
 
 
@@ -96,7 +96,7 @@ class Activity(StrEnum):
 
 
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
-    """Sign of life. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
+    """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
     `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only.
     `fingerprints`: of its first pushes, sent once; see `values/fingerprints.py`."""
 
@@ -149,61 +149,5 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
     rank: Rank
     code: int
     replaced: bool = False
-    life: Count | None = None  # of a process that tells of itself: another may have its rank by now
+    incarnation: Count | None = None  # of a process that tells of itself: another may have its rank by now
     vacates: bool = False
-
-
-class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
-    """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
-    once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds.
-    `interrupted`: a signal is stopping the sender. `rank`, `local_rank`: assigned by a launcher that started it.
-    `pieces`: it asks for these pieces of `Orders.files`."""
-
-    run: Count = 0
-    code: int | None = None
-    leaves: bool = False
-    machine: str = ""
-    round_trip: float = 0.0
-    interrupted: bool = False
-    rank: Rank | None = None
-    local_rank: Count | None = None
-    pieces: list[Count] = []
-
-
-class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):
-    """What `kvstore-server join` has to do. `text` is for people.
-
-    `run`: when this number changes, the worker is ended and, unless it is 0, another one is started, with this `rank`,
-    `local_rank` and `resume`; it needs the `files`, given by path and size. `signal`: for the worker, once.
-    `code`: no more orders follow. 0: the worker ends by itself; else it is ended, and this is the exit code.
-    `piece`: the one of `Attend.pieces` that comes in the message's frame.
-    """
-
-    run: Count = 0
-    rank: Rank | None = None
-    local_rank: Count = 0
-    resume: str = ""
-    files: list[tuple[str, Count]] = []
-    piece: Count | None = None
-    signal: Count = 0
-    code: Count | None = None
-    text: str = ""
-
-
-class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
-    """The `turn`-th barrier of this worker; answered when every worker has called it."""
-
-    turn: Count
-
-
-class Agree(PatientRequest, frozen=True, kw_only=True, tag="agree"):
-    """The `turn`-th value of this worker for `topic`; answered by Ack if all ranks gave the same, else by Failed.
-
-    In a broadcast, `held` describes its keys and `beside` names the servers on its machine; the answer is `Compared`.
-    """
-
-    topic: str
-    turn: Count
-    value: str
-    held: list[HeldEntry] = []
-    beside: list[Rank] = []

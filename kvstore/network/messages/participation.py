@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from kvstore.terms import Count, Entry, Key, WorkerRequest
+from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 
 class Position(Entry, frozen=True):

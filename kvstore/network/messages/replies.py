@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.network.messages.data import ChunkEntry
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.network.report import Report
-from kvstore.terms import (
+from kvstore.shared_types import (
     Count,
     Entry,
     Failure,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.terms import Count, Entry, Key, WorkerRequest
+from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 ROWS = "rows"
 """In place of a codec: the frame has numbered rows, and `meta` may say that it is one `piece` of several `pieces`."""

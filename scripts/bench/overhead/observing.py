@@ -21,15 +21,15 @@ from kvstore.config import Config
 from kvstore.distributed.exchange import push_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.report import Reporter
-from kvstore.distributed.worker import WorkerMachine
-from kvstore.machines.member import Member
-from kvstore.machines.trace import Timer
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
+from kvstore.runtime.member import Member
+from kvstore.runtime.trace import Timer
 from kvstore.server.measure.codecs import resnet50
 from kvstore.server.observe.history import History
 from kvstore.server.observe.progress import Progress
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.values.arrays import describe
 from kvstore.values.progress import Logged
 
@@ -97,7 +97,7 @@ def main() -> int:
     keys = [DistKey(f"layer{n}", describe(g, n), 262_144, 1, rank=0) for n, g in enumerate(gradients)]
     encoding = seconds(lambda: round_of(keys, gradients, policy), 5)
     share = per_round(keys, gradients) / encoding
-    machine = WorkerMachine(Config(), Member(Config(), Role.WORKER, scheduler="tcp://127.0.0.1:1"))
+    machine = WorkerStateMachine(Config(), Member(Config(), Role.WORKER, scheduler="tcp://127.0.0.1:1"))
 
     def report() -> Report | None:
         return Reporter(lambda: keys, Logged(), machine)()

@@ -31,7 +31,7 @@ from kvstore.server.launch.supervisor import TICK
 from kvstore.server.launch.token import write_token
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.scheduler.process import State
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 AT_ONCE = 8
 """Logins in progress. By default sshd drops connections when ten are waiting to be authenticated."""

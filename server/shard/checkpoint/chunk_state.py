@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvstore.errors import CheckpointError
-from kvstore.machines.machine import Send
 from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.optimizer.spec import Optimizer
+from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from kvstore.values.dtypes import accumulator, as_bytes_view, is_float
 from kvstore.values.state import MASTER, OPTIMIZER, SERVER_INCREMENTS, UNSENT, VALUE, Arrays, below, from_frames
 

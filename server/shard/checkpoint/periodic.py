@@ -25,7 +25,7 @@ from kvstore.server.shard.checkpoint.chunk_state import held_arrays
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.progress import UserState
 from kvstore.values.state import SERVER_INCREMENTS, UNSENT
 

@@ -13,7 +13,7 @@ from kvstore.optimizer.spec import Optimizer
 from kvstore.optimizer.table import Selection, Table
 from kvstore.server.shard.aggregate import Aggregate, Array
 from kvstore.server.shard.stored import StoredChunk
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from kvstore.values.arrays import Template
 from kvstore.values.dtypes import accumulator, named_dtype
 from kvstore.values.rows import MOST_ROWS, Rows, rows_from_frame, summed, width_of

@@ -12,14 +12,14 @@ from typing import Any
 import numpy as np
 
 from kvstore.errors import CheckpointError, ProtocolError
-from kvstore.machines.machine import Send
 from kvstore.network.messages import ChunkEntry, ReadState, State, ValueEntry, WriteState
 from kvstore.network.messages.rows import OMITS_OWN, ROWS, ReadRows, WriteRows
 from kvstore.optimizer.spec import Optimizer
 from kvstore.optimizer.table import Table
+from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from kvstore.values.dtypes import DType, NDArray, as_bytes_view, from_bytes
 from kvstore.values.rows import Rows, ids_from_frame, rows_from_frame, rows_per_frame, rows_to_frame
 from kvstore.values.seeded import SeededTable

@@ -9,7 +9,7 @@ import pytest
 import kvstore
 from kvstore.errors import KVStoreError, NotSupportedError, ParameterError
 from kvstore.gossip.store import GossipStore
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.reference import balanced, eden
-from kvstore.parameters import FLOAT32_MAX
+from kvstore.validation import FLOAT32_MAX
 
 LAYOUTS = [(1, 1, 0), (100, 1, 0), (5, 1000, 998), (700, 10**12, 10**12 - 3), (640, 40, 0), (280, 40, 0), (5000, 33, 7)]
 LONG = [(4096, 64, 0), (13000, 768, 700), (9000, 5000, 4990)]

@@ -27,7 +27,7 @@ from kvstore.checkpoint.format import (
     write_checkpoint,
 )
 from kvstore.errors import ArrayError, CheckpointError
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 KEYS: list[Key] = [
     "3",

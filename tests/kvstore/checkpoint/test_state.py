@@ -24,7 +24,7 @@ from kvstore.checkpoint.state import (
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, spec_to_json
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 MakeJob = Callable[..., Any]
 F4 = np.dtype(np.float32)

@@ -12,8 +12,8 @@ from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import Operation, Part, Push, Request
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, OperationTimeoutError, ServerError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Beat, PushEntry
+from kvstore.runtime.state_machine import SCHEDULER
 
 
 class Recorder:

@@ -1,4 +1,4 @@
-"""What a worker tells of itself with its signs of life."""
+"""What a worker tells of itself with its heartbeats."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from kvstore.config import Config
 from kvstore.distributed.exchange import push_parts
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.report import Reporter
-from kvstore.distributed.worker import WorkerMachine
-from kvstore.machines.member import Member
+from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.messages import Gone
-from kvstore.terms import Key, Role
+from kvstore.runtime.member import Member
+from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import describe
 from kvstore.values.progress import Logged
 
@@ -33,7 +33,7 @@ def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> N
     keys, logged = [key("a.weight", 1000), key("a.bias")], Logged()
     for pushed, codec in zip(keys, ("int8", "none"), strict=True):
         push(pushed, 1.0, codec)
-    reporter = Reporter(lambda: keys, logged, WorkerMachine(Config(), member))
+    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member))
     for loss in (1.0, 2.0):
         logged.add({"loss": loss})
     report = reporter()
@@ -45,7 +45,7 @@ def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> N
     member.gone[Role.WORKER, 0] = Gone(Role.WORKER, 0, True)
     for pushed in keys:
         push(pushed, 0.0)
-    reporter = Reporter(lambda: keys, logged, WorkerMachine(Config(), member))
+    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member))
     report = reporter()
     assert report is not None and report.only_zeros and report.logged == {}
     (group,) = (group for group in report.groups if group.name == "a.weight")

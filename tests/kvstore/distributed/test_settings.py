@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError, OperationTimeoutError, ParameterError, UnknownNameError
-from kvstore.machines.machine import server_address
+from kvstore.runtime.state_machine import server_address
 
 MakeJob = Callable[..., Any]
 

@@ -13,19 +13,19 @@ import pytest
 from kvstore.config import Config, read_config
 from kvstore.distributed.calls import Budget
 from kvstore.distributed.operation import Operation, Request
-from kvstore.distributed.worker import WorkerMachine, WorkerThread
+from kvstore.distributed.worker import WorkerStateMachine, WorkerThread
 from kvstore.errors import ClosedError, JoinError, MismatchError, OperationTimeoutError, PeerLostError
-from kvstore.machines.machine import SCHEDULER, server_address
-from kvstore.machines.member import Member
 from kvstore.network.messages import Barrier, Failed, Gone, Roster, Start
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Failure, Role
+from kvstore.runtime.member import Member
+from kvstore.runtime.state_machine import SCHEDULER, server_address
+from kvstore.shared_types import Failure, Role
 from tests.simulator.invariants import check
 
 
-def started(rank: int = 0) -> WorkerMachine:
+def started(rank: int = 0) -> WorkerStateMachine:
     config = Config(root_uri="127.0.0.1", root_port=9, num_workers=3, num_servers=1)
-    machine = WorkerMachine(config, Member(config, Role.WORKER, scheduler="tcp://127.0.0.1:1"))
+    machine = WorkerStateMachine(config, Member(config, Role.WORKER, scheduler="tcp://127.0.0.1:1"))
     machine.member.join(0.0)
     machine.receive(SCHEDULER, Start(job="j", rank=rank, servers=["tcp://127.0.0.1:1"]), (), 0.0)
     return machine
@@ -79,7 +79,7 @@ def test_a_worker_without_the_secret_of_the_job_learns_what_to_set(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """While it waits, too: the other end only closes the connection, as a proxy does whose scheduler is not up yet."""
-    monkeypatch.setattr("kvstore.machines.thread.SAY_EVERY", 0.05)
+    monkeypatch.setattr("kvstore.runtime.thread.SAY_EVERY", 0.05)
     scheduler = ZmqTransport(Config(secret="the secret of this job"))
     reason = r"a different secret than this process.*give all .* the same KVSTORE_SECRET"
     try:

@@ -13,7 +13,7 @@ import pytest
 from kvstore.gossip.exchange import PairExchange
 from kvstore.gossip.peers import Repeats
 from kvstore.network.messages.gossip import Exchange, Exchanged, Outcome, Peer
-from kvstore.terms import Failure, Frame
+from kvstore.shared_types import Failure, Frame
 
 VALUES = np.arange(3, dtype=np.float32)
 

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from kvstore.errors import ConfigError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages.gossip import Fetch, Finish, Gather, Model, ModelEntry, Ready
 from kvstore.network.wire import Wire
+from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.values.dtypes import NDArray
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 from tests.server.gossip.clusters.cluster import Model as Values

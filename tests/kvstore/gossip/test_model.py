@@ -11,7 +11,7 @@ from kvstore.errors import NonFiniteError, ProtocolError
 from kvstore.gossip.model import LocalModel, Schema, flat_from, frames_of, model_from, undo
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages.gossip import ModelEntry
-from kvstore.terms import Key, Limits
+from kvstore.shared_types import Key, Limits
 from kvstore.values.dtypes import DTYPES, NDArray
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.gossip.peers import LARGEST_PROBE, MOST_CONNECTIONS, Peers, Probes
-from kvstore.machines.machine import Connect, Send
 from kvstore.network.messages.gossip import Load, Loaded, Peer, Speed
+from kvstore.runtime.state_machine import Connect, Send
 
 PEER = Peer(3, "tcp://a:1")
 MESSAGE = Loaded(sequence=1, rank=0)

@@ -16,8 +16,6 @@ from kvstore.gossip.model import Call, LocalModel, Schema
 from kvstore.gossip.peers import Peers
 from kvstore.gossip.rounds import Rounds
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.network.messages import Message
 from kvstore.network.messages.gossip import (
     Exchange,
@@ -31,7 +29,9 @@ from kvstore.network.messages.gossip import (
     RoundEnd,
     Speed,
 )
-from kvstore.terms import Frame
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.shared_types import Frame
 from kvstore.values.dtypes import NDArray
 
 

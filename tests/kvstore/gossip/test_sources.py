@@ -14,11 +14,11 @@ from kvstore.gossip.model import Call, LocalModel, Schema
 from kvstore.gossip.peers import Peers
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import SCHEDULER, Action, Send
 from kvstore.network.messages import Message, Start
 from kvstore.network.messages.gossip import AskSource, Fetch, Model, ModelEntry, Peer
-from kvstore.terms import Frame, Key
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.shared_types import Frame, Key
 from kvstore.values.digests import digest_of
 
 CONFIG = Config(num_workers=3, retry=2.0)

@@ -23,13 +23,13 @@ from kvstore.errors import (
 )
 from kvstore.gossip.settings import read_gossip_settings
 from kvstore.gossip.store import GossipStore
-from kvstore.machines.loop import Loop
 from kvstore.network.addresses import bind_endpoints, split_tcp
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop
 from kvstore.server.gossip.coordinator import Coordinator
+from kvstore.shared_types import Role
 from kvstore.store import KVStore
-from kvstore.terms import Role
 
 T = TypeVar("T")
 

@@ -7,11 +7,11 @@ import pytest
 
 from kvstore.errors import ClosedError, MismatchError, OperationTimeoutError, ProtocolError
 from kvstore.gossip.worker import GossipWorker
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import SCHEDULER
-from kvstore.machines.member import MemberState
 from kvstore.network.messages import Pull, SetCompression
 from kvstore.network.messages.gossip import Ready
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.member import MemberState
+from kvstore.runtime.state_machine import SCHEDULER
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.config import ENVIRONMENT, REQUIRED, Config, TransportName, checked_level, read_config
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 JOB = {
     "DMLC_PS_ROOT_URI": "127.0.0.1",

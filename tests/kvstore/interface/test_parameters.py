@@ -8,8 +8,8 @@ import pytest
 from msgspec import Meta
 
 from kvstore.errors import ParameterError
-from kvstore.parameters import allowed_values, convert_parameters
-from kvstore.terms import Role
+from kvstore.shared_types import Role
+from kvstore.validation import allowed_values, convert_parameters
 
 
 class Params(msgspec.Struct, frozen=True):

@@ -10,8 +10,8 @@ from kvstore.compression.registry import label, parse_params
 from kvstore.config import checked_level, environment_of, read_config
 from kvstore.errors import ConfigError, OperationTimeoutError, ParameterError
 from kvstore.gossip.settings import read_gossip_settings
-from kvstore.machines.handle import Handle
 from kvstore.optimizer.spec import make_spec
+from kvstore.runtime.handle import Handle
 from kvstore.units import AmbiguousError, read_count, read_duration, read_number, read_rate, read_size
 
 AMOUNTS = {

@@ -11,7 +11,7 @@ from kvstore.launchers.link import SchedulerLink
 from kvstore.network.messages import Exited, Message
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 GONE = [Exited(role=Role.WORKER, rank=rank, code=-9) for rank in range(3)]
 

@@ -20,7 +20,7 @@ from kvstore.errors import (
     ParameterError,
 )
 from kvstore.local.store import LocalStore
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 from kvstore.values.dtypes import NDArray
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 

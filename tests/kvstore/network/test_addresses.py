@@ -28,7 +28,7 @@ from kvstore.network.addresses import (
     scheduler_endpoint,
     split_tcp,
 )
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 HERE = socket.gethostname()
 FAMILY_OF = {

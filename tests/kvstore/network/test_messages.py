@@ -16,7 +16,7 @@ from kvstore.network.messages import gossip as gossip_messages
 from kvstore.network.messages.gossip import Outcome, RoundEnd, Speed
 from kvstore.network.messages.participation import Position
 from kvstore.network.wire import Wire
-from kvstore.terms import PatientRequest, Role, Tagged, WorkerRequest
+from kvstore.shared_types import PatientRequest, Role, Tagged, WorkerRequest
 
 TYPES: tuple[type, ...] = typing.get_args(Message)
 WIRE = Wire("job")

@@ -17,7 +17,7 @@ from kvstore.network import shared as shared_transport
 from kvstore.network.addresses import advertise
 from kvstore.network.shared import INLINE, SHARED_FROM, Offer, Placed, SharedTransport
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Frame, Role
+from kvstore.shared_types import Frame, Role
 
 HEADER = msgspec.msgpack.encode({"type": "Push"})
 CONFIG = Config(role=Role.SERVER, root_uri="127.0.0.1")

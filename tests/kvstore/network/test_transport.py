@@ -12,7 +12,7 @@ from kvstore.config import Config
 from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import PacedTransport, Transport
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from tests.simulator.network import Faults, Network, SimulatedClock
 from tests.simulator.transport import MemoryTransport
 

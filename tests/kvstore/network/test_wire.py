@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PROTOCOL_VERSION, WITHOUT_JOB, Ack, AskStatus, Beat, Failed, Push, PushEntry, Start
 from kvstore.network.wire import Wire
-from kvstore.terms import Failure, Frame, Limits
+from kvstore.shared_types import Failure, Frame, Limits
 
 WIRE = Wire("job")
 PUSH = Push(sequence=7, rank=1, entries=[PushEntry("w", 0, 3, "2bit", {"n": 64, "t": 0.5})])

@@ -23,7 +23,7 @@ from kvstore.network.addresses import advertise
 from kvstore.network.security import identify, user_secret
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport, _real_endpoint
-from kvstore.terms import Frame, Limits, Role
+from kvstore.shared_types import Frame, Limits, Role
 from tests.kvstore.network.conftest import PATIENCE, Make, until
 
 SEED = 20

@@ -17,7 +17,7 @@ import zmq
 from kvstore.config import Config
 from kvstore.network.security import identify, user_secret
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 from tests.kvstore.network.conftest import PATIENCE, Make, until
 
 QUICK = Config(heartbeat=0.2, dead_after=3.0)
@@ -92,7 +92,7 @@ def test_a_killed_process_is_noticed_at_once(make: Make) -> None:
 
 @pytest.mark.parametrize(("size", "questions"), [(60_000, 1), (1_000_000, 300)])
 def test_who_asks_and_never_reads_is_dropped_with_what_waits_for_it(make: Make, size: int, questions: int) -> None:
-    """Else the queue of one that does not read would grow for ever: what it asks counts as a sign of life.
+    """Else the queue of one that does not read would grow for ever: what it asks counts as a heartbeat.
 
     For the system too, if it asks so often that no timer of the connection runs out.
     """

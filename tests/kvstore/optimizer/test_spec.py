@@ -25,7 +25,7 @@ from kvstore.optimizer.spec import (
     spec_to_json,
     with_learning_rate,
 )
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 
 
 @pytest.fixture

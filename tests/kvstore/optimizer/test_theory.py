@@ -13,7 +13,7 @@ from kvstore.config import Config, read_config
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.optimizer.spec import make_spec
 from kvstore.optimizer.theory import largest_learning_rate, make_bounded_spec, refuse_staleness, updates_behind
-from kvstore.terms import OnStale
+from kvstore.shared_types import OnStale
 
 MakeJob = Callable[..., Any]
 

@@ -9,7 +9,7 @@ import pytest
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.kernels.philox import key_hash
 from kvstore.server.measure.codecs import resnet50_shapes
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.chunks import Placement, chunk_count, chunk_range
 
 # printf 'sweight' | b2sum -l 64, and so on; the eight bytes read as a little-endian number

@@ -18,10 +18,10 @@ from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import declarations
 from kvstore.distributed.startup.catch_up import position_of, steps_to_catch_up
 from kvstore.errors import JoinError, NonFiniteError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Exited
 from kvstore.network.messages.participation import AnnouncePosition
-from kvstore.terms import Role
+from kvstore.runtime.state_machine import SCHEDULER
+from kvstore.shared_types import Role
 from kvstore.values.contribution import Contribution, Magnitude
 from tests.simulator.network import Faults
 
@@ -50,8 +50,10 @@ class Job:
 
     def remove(self, trainer, leaves):
         """End a process. Its launcher reports it, and frees the slot of one that `leaves`."""
-        life = trainer.member.life
-        message = Exited(role=Role.WORKER, rank=trainer.rank, code=0 if leaves else -9, life=life, vacates=leaves)
+        incarnation = trainer.member.incarnation
+        message = Exited(
+            role=Role.WORKER, rank=trainer.rank, code=0 if leaves else -9, incarnation=incarnation, vacates=leaves
+        )
         self.simulator.kill(trainer.worker.name)
         self.simulator.call(SCHEDULER, lambda machine: machine.receive("launcher", message, (), self.simulator.now))
         trainer.ended = trainer.removed = True
@@ -115,13 +117,13 @@ class Trainer:
         job, worker = self.job, self.worker
         while job.cluster.session(worker.name) is None:
             yield 0.1
-        if joins := self.member.life > 0:
+        if joins := self.member.incarnation > 0:
             like = job.cluster.workers[0].keys["w"]
             worker.keys["w"] = DistKey(
                 "w", like.template, CHUNK, like.num_servers, self.rank, first=like.first, epoch=1, entered=False
             )
             worker.keys["w"].follow(job.cluster.workers[0].policy)
-            yield declarations([worker.keys["w"]], self.member.life)
+            yield declarations([worker.keys["w"]], self.member.incarnation)
         self.key = key = worker.keys["w"]
         destination = Destination(key, [])
         self.weights = destination.flat
@@ -140,7 +142,9 @@ class Trainer:
             yield [*self._announcement(["w"]), *self._push(), *pull_parts([destination], 0)]
 
     def _catch_up(self, destination, joins):
-        steps = steps_to_catch_up([destination], self.position, self.member.life, lambda: self.job.simulator.now, joins)
+        steps = steps_to_catch_up(
+            [destination], self.position, self.member.incarnation, lambda: self.job.simulator.now, joins
+        )
         while True:
             try:
                 step = next(steps)
@@ -302,5 +306,5 @@ def test_workers_join_leave_die_are_late_and_send_garbage(make_cluster, slots, s
         np.concatenate([chunk.value for chunk in sorted(job.chunks, key=lambda chunk: chunk.index)]).tobytes()
     }
     assert 0 < np.abs(survivors[0].weights - 1).max() < 20, "no garbage has reached the model"
-    assert any(trainer.member.life and trainer.pushed for trainer in job.trainers)
+    assert any(trainer.member.incarnation and trainer.pushed for trainer in job.trainers)
     assert 0 < job.largest_history < 4 * CHUNK and not any(chunk.open for chunk in job.chunks)

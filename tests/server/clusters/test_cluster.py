@@ -53,7 +53,7 @@ def test_rounds_give_the_same_bits_on_any_number_of_servers(make_cluster: MakeCl
 
 
 def rounds(cluster: Any, worker: Any, seed: int, count: int) -> Iterator[Any]:
-    """One worker's life: in each round pushes all keys in an order of its own and pulls them at times of its own."""
+    """One worker's program: in each round pushes all keys in an order of its own and pulls them at times of its own."""
     chance = random.Random(f"{seed} {worker.rank}")
     pulls: list[tuple[str, int, Any, Array]] = []
     for number in range(1, count + 1):

@@ -186,7 +186,7 @@ def test_broadcast_starts_increments_afresh(make_cluster: MakeCluster) -> None:
     assert np.allclose(cluster.pull_all("w")[0], Model(1).decoded(0, gradient(0, 2), 2, INCREMENTS))
 
 
-def life(worker: Any, codecs: list[dict[str, str]], found: list[tuple[int, Any, Array]]) -> Iterator[Any]:
+def program(worker: Any, codecs: list[dict[str, str]], found: list[tuple[int, Any, Array]]) -> Iterator[Any]:
     """Pushes all rounds without waiting for the pulls between them: each must see exactly its round."""
     for number, codec in enumerate(codecs, 1):
         pushed = worker.push("w", gradient(worker.rank, number), **codec)
@@ -204,7 +204,7 @@ def test_every_pull_sees_its_round_over_a_rough_network(make_cluster: MakeCluste
     cluster = make_cluster(seed, workers, 1 + seed % 2, ROUGH, timeout=300.0)
     cluster.init("w", np.zeros(SHAPE, np.float32), on_one_server=True)
     found: list[list[tuple[int, Any, Array]]] = [[] for _ in range(workers)]
-    cluster.run_programs([life(worker, codecs, found[worker.rank]) for worker in cluster.workers], limit=2000.0)
+    cluster.run_programs([program(worker, codecs, found[worker.rank]) for worker in cluster.workers], limit=2000.0)
     model, increments = Model(workers), np.zeros(600, np.float32)
     for position, codec in enumerate(codecs):
         number = position + 1

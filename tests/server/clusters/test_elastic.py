@@ -12,7 +12,7 @@ from kvstore.distributed.startup.assign import assignments
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Exited
 from kvstore.server.scheduler.membership import LINGER
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]
@@ -158,7 +158,7 @@ def test_spare_worker_waits_until_a_place_is_free(cluster: Any) -> None:
     assert member.waiting_text == "the job has no lost worker to replace; waiting to replace the next one that is lost"
     cluster.simulator.kill("worker-1")
     cluster.run_until(lambda: cluster.session(spare.name) is not None, 2 * DEATH, "the spare's start")
-    assert (member.rank, member.life) == (1, 1)
+    assert (member.rank, member.incarnation) == (1, 1)
 
 
 def test_worker_taken_for_lost_is_shut_out_once_another_has_its_place(cluster: Any) -> None:

@@ -7,12 +7,12 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import JoinError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Exited, Register
 from kvstore.network.report import Report
 from kvstore.network.wire import Wire
+from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.server.scheduler.elastic import membership_of
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.clusters.test_elastic import ELEMENTS, push_and_pull, sums
 
 
@@ -67,7 +67,7 @@ def test_job_grows_shrinks_at_once_in_mid_round_and_reuses_the_slot(make_cluster
     assert sums(cluster, pulls, 0.5) == [{3.0}] * 2
     assert member(cluster, cluster.workers[0]).num_dead() == 0
     second = join(cluster, 3, "second")
-    assert member(cluster, second).life == 2
+    assert member(cluster, second).incarnation == 2
     assert sums(cluster, push_and_pull([*cluster.workers, second])) == [{11.0}] * 3
 
 

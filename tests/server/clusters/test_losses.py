@@ -11,10 +11,10 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, PeerLeftError, PeerLostError
-from kvstore.machines.machine import Action, Connect, Send
-from kvstore.machines.member import MemberState
 from kvstore.network.messages import Assign, AssignEntry, Push, PushEntry
 from kvstore.network.wire import Wire
+from kvstore.runtime.member import MemberState
+from kvstore.runtime.state_machine import Action, Connect, Send
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]

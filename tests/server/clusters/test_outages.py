@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from kvstore.errors import PeerLostError
-from kvstore.machines.machine import SCHEDULER
+from kvstore.runtime.state_machine import SCHEDULER
 from tests.simulator.network import Faults
 
 DEAD_AFTER = 30.0

@@ -257,7 +257,7 @@ def test_broadcast_and_the_end_of_the_setting_bring_exact_values(make_cluster: M
     train(cluster, range(6, 8))
 
 
-def life(worker: Any, codecs: list[Any], found: list[Array | None]) -> Iterator[Any]:
+def program(worker: Any, codecs: list[Any], found: list[Array | None]) -> Iterator[Any]:
     """Rounds without waiting for the pulls between them; a third of them void, one worker not pulling each."""
     pulls = []
     for number, codec in enumerate(codecs, 1):
@@ -299,7 +299,7 @@ def test_all_ranks_hold_the_same_bits_over_a_rough_network(make_cluster: MakeClu
         found: list[list[Array | None]] = [[] for _ in range(workers)]
         for worker in cluster.workers:
             worker.ended = False
-        cluster.run_programs([life(worker, codecs, found[worker.rank]) for worker in cluster.workers], limit=2000.0)
+        cluster.run_programs([program(worker, codecs, found[worker.rank]) for worker in cluster.workers], limit=2000.0)
         for number, values in enumerate(zip(*found, strict=True), 1):
             distinct = {value.tobytes() for value in values if value is not None}
             assert len(distinct) <= 1, f"seed {seed}, {setting}, round {number}"

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.distributed.checkpoint.server_state import read_states
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 MakeCluster = Callable[..., Any]
 

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from kvstore.errors import PeerLostError
-from kvstore.machines.machine import SCHEDULER
-from kvstore.machines.member import MemberState
 from kvstore.network.messages import Exited, Failed, Register
 from kvstore.network.wire import Wire
+from kvstore.runtime.member import MemberState
+from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.server.scheduler.membership import Membership
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.clusters.test_elastic import DEATH, ELEMENTS, join, push_and_pull, sums
 from tests.simulator.network import Faults
 
@@ -81,7 +81,7 @@ def test_workers_are_lost_and_replaced_under_the_new_scheduler(cluster: Any) -> 
     restart(cluster)
     cluster.simulator.run(DEATH)
     cluster.simulator.kill(newcomer.name)
-    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it knows the newcomer's life"
+    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it knows the newcomer's incarnation"
     assert scheduler is not cluster.simulator.machine(SCHEDULER)
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from kvstore.errors import MismatchError, OperationTimeoutError
-from kvstore.terms import OnStale
+from kvstore.shared_types import OnStale
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]
@@ -128,7 +128,7 @@ def test_no_worker_is_ever_further_ahead_and_all_come_to_the_end(make_cluster: M
     done = [0] * workers
     widest = 0
 
-    def life(worker: Any) -> Iterator[Any]:
+    def program(worker: Any) -> Iterator[Any]:
         nonlocal widest
         for number in range(1, rounds + 1):
             pushed = worker.push("w", ONES)
@@ -139,6 +139,6 @@ def test_no_worker_is_ever_further_ahead_and_all_come_to_the_end(make_cluster: M
             assert operation.error is None, operation.error
             widest = max(widest, number - min(done))
 
-    cluster.run_programs([life(worker) for worker in cluster.workers], limit=3000.0)
+    cluster.run_programs([program(worker) for worker in cluster.workers], limit=3000.0)
     assert widest <= bound, f"seed {seed}"
     assert all((value == -rounds * workers).all() for value in cluster.pull_all("w"))

@@ -23,7 +23,7 @@ from kvstore.errors import KVStoreError
 from kvstore.server import cli as cli_module
 from kvstore.server.cli import cli
 from kvstore.server.launch.plan import Plan
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 JOB = {"DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": "4711", "DMLC_NUM_WORKER": "2", "DMLC_NUM_SERVER": "1"}
 

@@ -18,7 +18,7 @@ from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.token import read_token, write_token
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.command.remote import GRADKV, Commands, Relay, reserved_port, ssh
 
 pytestmark = pytest.mark.processes

@@ -215,7 +215,7 @@ def test_a_hostile_launcher_sets_no_other_variable() -> None:
 
 
 def test_ctrl_c_within_a_library_names_the_line_of_a_program_without_a_file() -> None:
-    program = """from kvstore.machines.interrupts import postpone, report_briefly
+    program = """from kvstore.runtime.interrupts import postpone, report_briefly
 report_briefly()
 postpone(KeyboardInterrupt())"""
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)

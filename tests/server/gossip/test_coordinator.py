@@ -25,7 +25,7 @@ from kvstore.network.messages import (
 from kvstore.network.messages.gossip import AskSource, Finish, Outcome, RoundEnd
 from kvstore.server.gossip.workers import Phase
 from kvstore.server.scheduler.process import State
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.gossip.clusters.driver import Driver, settings, speed
 
 

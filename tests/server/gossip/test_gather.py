@@ -6,13 +6,13 @@ from kvstore.network.messages import Failed, Register
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.gather import Answer, Gathering
 from kvstore.server.gossip.workers import Worker
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 
 def worker(rank: int, loss: float | None) -> Worker:
     register = Register(role=Role.WORKER, endpoint=f"e{rank}", num_workers=5, num_servers=0, chunk_elements=64)
-    return Worker(node=f"n{rank}", register=register, last_heard=0.0, rank=rank, loss=loss)
+    return Worker(node=f"n{rank}", register=register, last_seen=0.0, rank=rank, loss=loss)
 
 
 WORKERS = {rank: worker(rank, loss) for rank, loss in enumerate([0.5, 0.2, None, 0.3, 0.2])}

@@ -12,7 +12,7 @@ from kvstore.errors import CheckpointError
 from kvstore.network.messages import Register
 from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, JournalFile, Known, read_journal
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 REGISTER = Register(
     role=Role.WORKER, endpoint="tcp://h:1", host="h", pid=5, num_workers=3, num_servers=0, chunk_elements=64

@@ -11,7 +11,7 @@ from kvstore.network.messages import Register
 from kvstore.server.gossip.coordinator import settings_error
 from kvstore.server.gossip.workers import Phase, Worker, Workers
 from kvstore.server.scheduler.process import State
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 REGISTER = Register(role=Role.WORKER, endpoint="e", num_workers=1, num_servers=0, chunk_elements=64)
 
@@ -20,7 +20,7 @@ def workers(*states: State | Phase, ready: tuple[int, ...] = ()) -> Workers:
     found = Workers()
     for rank, state in enumerate(states):
         found[rank] = worker = Worker(
-            node=f"n{rank}", register=REGISTER, rank=rank, state=State.ACTIVE, last_heard=0.0,
+            node=f"n{rank}", register=REGISTER, rank=rank, state=State.ACTIVE, last_seen=0.0,
             schema="s" if rank in ready else "",
         )  # fmt: skip
         if isinstance(state, Phase):

@@ -14,7 +14,7 @@ from kvstore.server.launch import gpus
 from kvstore.server.launch.gpus import CUDA, HIP, ROCR, find_gpus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 @pytest.mark.parametrize(

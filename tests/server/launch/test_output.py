@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from kvstore.server.launch.output import LONGEST, REDRAW, Lines, Process, Sink, prefix
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 @pytest.mark.parametrize(

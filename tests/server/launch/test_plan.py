@@ -16,7 +16,7 @@ from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan, variables
 from kvstore.server.launch.token import read_token
 from kvstore.server.process import MALLOC_ENVIRONMENT
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 SCHEDULER, SERVER, WORKER = Process(Role.SCHEDULER, 0), Process(Role.SERVER, 1), Process(Role.WORKER, 2)
 

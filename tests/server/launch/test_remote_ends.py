@@ -8,7 +8,7 @@ from kvstore.network.messages import ProcessStatus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervision import TOO_FEW, Phase, Supervision
-from kvstore.terms import BEGIN_ANEW, Role
+from kvstore.shared_types import BEGIN_ANEW, Role
 
 
 def job(min_workers=1, **fields):

@@ -12,7 +12,7 @@ from kvstore.network.messages import Exited
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
-from kvstore.terms import BEGIN_ANEW, Role
+from kvstore.shared_types import BEGIN_ANEW, Role
 
 SCHED, S0, W0, W1 = (
     Process(Role.SCHEDULER, 0),

@@ -20,7 +20,7 @@ from kvstore.launchers.link import SchedulerLink
 from kvstore.network.messages import Exited, Status
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervisor import supervise
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import KeyGroup, Report
 from kvstore.server.observe.history import History
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from kvstore.values.progress import Logged
 
 GROUP = KeyGroup("layer", "2bit", 1000, 4000, 250, 0.5, 1.25)

@@ -8,7 +8,7 @@ from msgspec import structs
 from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Report
 from kvstore.server.observe.history import PACE, Remark
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.observe.job import history, report, status, worker
 
 

@@ -9,7 +9,7 @@ from kvstore.errors import JoinError, MismatchError
 from kvstore.network.messages import Register
 from kvstore.server.scheduler.admission import missing_text, ranks, refusal
 from kvstore.server.scheduler.process import Policy, Process
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 CONFIG = Config(num_workers=3, num_servers=2)
 W, S = Role.WORKER, Role.SERVER
@@ -27,7 +27,7 @@ def processes(*members: tuple[Role, int | None]) -> list[Process]:
     found = []
     for i, (role, wanted) in enumerate(members):
         message = register(role, wanted, host=f"host{i}", pid=100 + i, endpoint="tcp://h" if role is S else "")
-        found.append(Process(node=f"n{i}", register=message, last_heard=0.0))
+        found.append(Process(node=f"n{i}", register=message, last_seen=0.0))
     return found
 
 

@@ -7,7 +7,7 @@ import pytest
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
 from kvstore.server.scheduler.collective import Answer, Collective
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 LOST = Gone(Role.WORKER, 2, True, 15.5)

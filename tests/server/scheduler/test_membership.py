@@ -8,7 +8,6 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
-from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import (
     Ack,
     Agree,
@@ -29,8 +28,9 @@ from kvstore.network.messages import (
     Waiting,
 )
 from kvstore.network.report import Report
+from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler.membership import LINGER, Membership
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 CONFIG = Config(num_workers=2, num_servers=1, heartbeat=1.0, dead_after=5.0)

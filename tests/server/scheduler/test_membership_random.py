@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError
-from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.machines.member import Member, MemberState
 from kvstore.network.messages import Ack, Barrier, Exited, Failed, Message
 from kvstore.network.wire import Wire
+from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.server.scheduler.membership import Membership
-from kvstore.terms import Frame, Role
+from kvstore.shared_types import Frame, Role
 from tests.simulator.network import Faults
 from tests.simulator.simulator import Simulator
 

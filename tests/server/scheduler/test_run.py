@@ -15,14 +15,14 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, JoinError, PeerLostError
-from kvstore.machines.loop import Loop
-from kvstore.machines.machine import SCHEDULER, Action, Send
-from kvstore.machines.member import Member, MemberState
 from kvstore.network.messages import AskStatus, Exited, Message, Status
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.server.scheduler.run import run_scheduler
-from kvstore.terms import Frame, Role
+from kvstore.shared_types import Frame, Role
 
 DEADLINE = 60.0
 """Seconds after which a test gives up; nothing here takes a quarter of it."""

@@ -14,7 +14,6 @@ import pytest
 
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
 from kvstore.errors import ConfigError
-from kvstore.machines.machine import SCHEDULER, Adopt, Send
 from kvstore.network.messages import (
     Ack,
     AskStatus,
@@ -29,12 +28,13 @@ from kvstore.network.messages import (
     Status,
 )
 from kvstore.optimizer.spec import make_spec, spec_to_json
-from kvstore.server.shard.node import ServerMachine, import_modules
+from kvstore.runtime.state_machine import SCHEDULER, Adopt, Send
+from kvstore.server.shard.node import ServerStateMachine, import_modules
 
 MakeCluster = Callable[..., Any]
 
 
-def status(machine: ServerMachine, keys: bool = False) -> Status:
+def status(machine: ServerStateMachine, keys: bool = False) -> Status:
     (action,) = machine.receive("tool", AskStatus(sequence=3, keys=keys), (), 0.0)
     assert isinstance(action, Send)
     assert isinstance(action.message, Status)
@@ -133,7 +133,7 @@ def test_everybody_is_served_while_kernels_compile(make_cluster: MakeCluster) ->
         compiling.append(Future())
         return compiling[-1]
 
-    machine = ServerMachine(cluster.config, cluster.server(0).member, compile_kernels=compile_kernels)
+    machine = ServerStateMachine(cluster.config, cluster.server(0).member, compile_kernels=compile_kernels)
     machine.receive(SCHEDULER, Start(job="job", rank=0, servers=["memory://server-0"]), (), 0.0)
     first, second = (policy_to_json(CompressionPolicy.parse({"type": "2bit", "threshold": size})) for size in (1, 2))
     assert machine.receive("a", SetCompression(sequence=1, rank=0, params=first), (), 0.0) == []

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvstore.config import Config
-from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import Ack, Declare, Declared, Failed, Gone, KeyEntry
+from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.shard.shard import Shard
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 def place(*keys: str, server: int = 1, rank: int = 0, epoch: int = 1) -> Declare:

@@ -10,7 +10,6 @@ import pytest
 
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
 from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError, UnknownNameError
-from kvstore.machines.machine import Send
 from kvstore.network.messages import (
     Push,
     PushEntry,
@@ -22,6 +21,7 @@ from kvstore.network.messages import (
     Values,
     WriteState,
 )
+from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.shard import NEAR
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
 from tests.server.shard.conftest import f

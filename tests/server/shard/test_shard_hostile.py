@@ -28,7 +28,7 @@ from kvstore.network.messages import (
     Values,
     WriteState,
 )
-from kvstore.terms import Failure, Frame, OnStale
+from kvstore.shared_types import Failure, Frame, OnStale
 from tests.server.shard.conftest import f
 
 BIG = 2**62

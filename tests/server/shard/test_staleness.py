@@ -12,7 +12,7 @@ from kvstore.server.shard.staleness import MOST, Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.server.shard.updates import Updates
 from kvstore.server.shard.workers import Workers
-from kvstore.terms import OnStale, Role
+from kvstore.shared_types import OnStale, Role
 
 
 def stored(bound: int, policy: OnStale = OnStale.BLOCK, sync: bool = False) -> tuple[StoredKey, StoredChunk]:

@@ -12,7 +12,7 @@ from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.optimizer.spec import create_optimizer, make_spec
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
 from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 MOMENTUM = create_optimizer(make_spec("sgd", momentum=0.5))
 READ = ReadState(sequence=5, rank=1, key="w", chunk=0)

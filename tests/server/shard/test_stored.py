@@ -14,7 +14,7 @@ from kvstore.errors import ArrayError, ConfigError, KeyExistsError, MismatchErro
 from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry
 from kvstore.server.shard.publish import value_for
 from kvstore.server.shard.stored import StoredChunk, StoredKey, check_assignment, check_declaration, new_key
-from kvstore.terms import OnStale
+from kvstore.shared_types import OnStale
 
 
 def make_chunk(index: int = 0, size: int = 2, epoch: int = 1) -> StoredChunk:

@@ -16,7 +16,7 @@ from kvstore.optimizer.spec import Optimizer, OptimizerParams, create_optimizer,
 from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
 from kvstore.server.shard.workers import Workers
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.invariants import check_key
 
 Array = np.ndarray[Any, Any]
@@ -295,12 +295,12 @@ def test_refusals_far_ahead_or_behind_are_ignored(sync: bool) -> None:
     for rank, number in ((0, 0), (0, 1), (0, 2 + MAX_ROUNDS_AHEAD), (7, 2), (-1, 2)):
         harness.updates.refuse(harness.stored, chunk, rank, number, error)
     assert (chunk.open, chunk.failures) == ({}, {})
-    assert harness.updates.why_void(harness.stored, chunk, 0, 0, 9) is None
+    assert harness.updates.why_aborted(harness.stored, chunk, 0, 0, 9) is None
     harness.updates.refuse(harness.stored, chunk, 0, 2, error)
     harness.both(2, 1.0)
-    told = harness.updates.why_void(harness.stored, chunk, 0, 1, 2)
+    told = harness.updates.why_aborted(harness.stored, chunk, 0, 1, 2)
     assert told is not None and (told.text, told.round) == ("no", 2)
-    assert harness.updates.why_void(harness.stored, chunk, 0, 2, 2) is None
+    assert harness.updates.why_aborted(harness.stored, chunk, 0, 2, 2) is None
     assert harness.values() == [[2.0 if sync else 3.0]], "of an asynchronous key the other rank's push counts"
 
 
@@ -312,7 +312,7 @@ def test_refused_chunk_makes_the_round_of_a_key_that_is_updated_whole_void() -> 
     harness.push(0, 1, 1.0, chunk=1)
     assert harness.values() == [[0.0, 0.0], [0.0]]
     for chunk in (0, 1):
-        assert harness.updates.why_void(harness.stored, harness.stored.chunks[chunk], 0, 0, 1) is not None
+        assert harness.updates.why_aborted(harness.stored, harness.stored.chunks[chunk], 0, 0, 1) is not None
         harness.both(2, 1.0, chunk)
     assert harness.values() == [[2.0, 2.0], [2.0]]
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.machines.machine import Send
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
+from kvstore.runtime.state_machine import Send
 from kvstore.server.shard.waiting import Lack, Outbox, Waiter, Waiting
-from kvstore.terms import Failure
+from kvstore.shared_types import Failure
 
 ENTRY = ChunkEntry("w", 0, 1, 1)
 

@@ -17,7 +17,7 @@ from kvstore.network.messages import AskStatus, Failed, Message, ProcessStatus, 
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, within
-from kvstore.terms import Failure, Role
+from kvstore.shared_types import Failure, Role
 
 KEY = "w"
 Answer: TypeAlias = Callable[[AskStatus], Message]

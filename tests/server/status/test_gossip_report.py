@@ -10,7 +10,7 @@ from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.server.status.ask import JobStatus
 from kvstore.server.status.report import print_status
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 
 def job(workers: int, gossip: GossipStatus | None) -> JobStatus:

@@ -22,7 +22,7 @@ from kvstore.server.status.report import (
     status_json,
 )
 from kvstore.server.tables import ratio, size
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 
 ENDPOINT = "tcp://[::1]:4711|ipc:///run/x#0123456789abcdef"
 SCHEDULER = Status(

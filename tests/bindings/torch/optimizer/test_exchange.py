@@ -1,4 +1,4 @@
-"""Gradients on their way: who changes one then is told. The rest of their life is in test_optimizer.py."""
+"""Gradients on their way: who changes one then is told. Their other cases are in test_optimizer.py."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

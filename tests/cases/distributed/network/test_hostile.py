@@ -41,7 +41,7 @@ from kvstore.network.messages import (
 from kvstore.network.security import identify, user_secret
 from kvstore.network.wire import Wire
 from kvstore.server.status.ask import ask_job, ask_status
-from kvstore.terms import Limits, Role
+from kvstore.shared_types import Limits, Role
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     FOLDER: Path = None  # type: ignore[assignment]

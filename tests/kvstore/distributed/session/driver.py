@@ -10,11 +10,11 @@ from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Part, Pull, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
-from kvstore.machines.machine import Action, Reconnect, Send
 from kvstore.network.messages import ChunkEntry, Failed, Message, PushEntry, ValueEntry, Values
 from kvstore.network.messages import Pull as PullMessage
 from kvstore.network.messages import Push as PushMessage
-from kvstore.terms import Failure, Frame
+from kvstore.runtime.state_machine import Action, Reconnect, Send
+from kvstore.shared_types import Failure, Frame
 from tests.simulator.invariants import check
 
 CONFIG = Config(num_workers=2, num_servers=2, message_bytes=1024, credit_bytes=2048, timeout=60.0)

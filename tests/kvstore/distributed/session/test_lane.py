@@ -11,10 +11,10 @@ from kvstore.config import Config
 from kvstore.distributed.operation import Operation, Pull, Push
 from kvstore.distributed.session.lane import Lane
 from kvstore.errors import PeerLostError
-from kvstore.machines.machine import Action, Send
 from kvstore.network.messages import ChunkEntry, PushEntry
 from kvstore.network.messages import Pull as PullMessage
 from kvstore.network.messages import Push as PushMessage
+from kvstore.runtime.state_machine import Action, Send
 from tests.simulator.invariants import check
 
 CONFIG = Config(message_bytes=1024, credit_bytes=2048)

@@ -6,8 +6,8 @@ import numpy as np
 
 from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Pull, Push, Request, part_address
 from kvstore.errors import KVStoreError, ServerError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import AskStatus, Barrier, Beat, ChunkEntry, Message, PushEntry, ReadState
+from kvstore.runtime.state_machine import SCHEDULER
 
 
 def test_it_ends_once_with_the_first_error() -> None:

@@ -7,7 +7,6 @@ import pytest
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.distributed.session.lane import PAUSE
 from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError, ProtocolError
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import (
     Ack,
     Again,
@@ -22,7 +21,8 @@ from kvstore.network.messages import (
     Values,
 )
 from kvstore.network.messages import Pull as PullMessage
-from kvstore.terms import Frame
+from kvstore.runtime.state_machine import SCHEDULER
+from kvstore.shared_types import Frame
 from tests.kvstore.distributed.session.driver import LOST, Harness, failed, pull, push, values
 from tests.simulator.invariants import check
 

@@ -13,7 +13,7 @@ import pytest
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.distributed.calls import Calls
 from kvstore.errors import OperationTimeoutError
-from kvstore.machines.handle import Handle
+from kvstore.runtime.handle import Handle
 
 MakeJob = Callable[..., Any]
 SIZE = 1_500_000

@@ -15,7 +15,7 @@ from kvstore.distributed.calls import Budget
 from kvstore.distributed.exchange import refusals
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, NonFiniteError
-from kvstore.terms import Failure
+from kvstore.shared_types import Failure
 
 MakeJob = Callable[..., Any]
 Array = np.ndarray[Any, Any]

@@ -23,10 +23,10 @@ from tests.simulator.network import Faults
 TEMPLATE = Template((200, 2), np.dtype(np.float32), row_sparse=True)
 
 
-def declare(worker, life=0, **flags):
+def declare(worker, incarnation=0, **flags):
     config = worker.cluster.config
     key = worker.keys.setdefault("t", RowKey("t", TEMPLATE, 64, config.num_servers, worker.rank, epoch=1))
-    worker.cluster.wait([worker.submit("declaration", declarations([key], life, **flags))])
+    worker.cluster.wait([worker.submit("declaration", declarations([key], incarnation, **flags))])
     return key
 
 
@@ -89,7 +89,7 @@ def test_the_pieces_of_a_lost_workers_incomplete_push_do_not_count(replaced):
     if replaced:
         newcomer = cluster.newcomer("newcomer", 1)
         cluster.run_until(lambda: cluster.session("newcomer") is not None)
-        declare(newcomer, life=1, enters=True)
+        declare(newcomer, incarnation=1, enters=True)
         newcomer.submit("push", parts_of_push(newcomer, everywhere(2)))
     touched = TouchedRows(first.keys["t"])
     cluster.wait([first.submit("pushpull", parts_of_push(first, everywhere(1), [touched]))])
@@ -105,7 +105,7 @@ def test_a_replacement_gets_the_rows_that_its_predecessor_pushed_in_its_place():
     cluster.run_until(lambda: 1 in cluster.simulator.machine("server-0").shard.workers.gone)
     newcomer = cluster.newcomer("newcomer", 1)
     cluster.run_until(lambda: cluster.session("newcomer") is not None)
-    touched = TouchedRows(declare(newcomer, life=1, enters=True))
+    touched = TouchedRows(declare(newcomer, incarnation=1, enters=True))
     pushpull = newcomer.submit("pushpull", parts_of_push(newcomer, rows({6: 2}, (200, 2)), [touched]))
     cluster.wait([pushpull, first.submit("push", parts_of_push(first, rows({7: 1}, (200, 2))))])
     assert column(touched.finish()) == {5: 100, 7: 1}

@@ -11,12 +11,12 @@ from kvstore.config import Config
 from kvstore.gossip.model import Call
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
-from kvstore.machines.handle import Handle
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.wire import Wire
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.server.gossip.coordinator import Coordinator
-from kvstore.terms import Key
+from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from tests.simulator.network import Faults
 from tests.simulator.simulator import Simulator

@@ -9,11 +9,11 @@ import msgspec
 
 from kvstore.config import Config
 from kvstore.gossip.settings import GossipSettings
-from kvstore.machines.machine import Send
 from kvstore.network.messages import Message, Register, Start
 from kvstore.network.messages.gossip import Outcome, Ready, Round, RoundEnd, Speed
+from kvstore.runtime.state_machine import Send
 from kvstore.server.gossip.coordinator import Coordinator
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 M = TypeVar("M", bound=Message)

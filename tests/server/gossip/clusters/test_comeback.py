@@ -6,7 +6,7 @@ import msgspec
 
 from kvstore.network.messages import Beat, Exited, Failed, Start
 from kvstore.server.gossip.coordinator import Coordinator
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.gossip.clusters.driver import Driver
 
 

@@ -27,7 +27,7 @@ from kvstore.network.messages.gossip import (
     RoundEnd,
     Speed,
 )
-from kvstore.terms import Role
+from kvstore.shared_types import Role
 from tests.server.gossip.clusters.cluster import GossipCluster
 from tests.server.gossip.clusters.cluster import Model as Values
 from tests.server.gossip.clusters.driver import Driver, settings

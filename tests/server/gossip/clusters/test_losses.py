@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from kvstore.gossip.mask import masks
-from kvstore.machines.machine import SCHEDULER
 from kvstore.network.messages import Message
 from kvstore.network.messages.gossip import Exchange, Exchanged
 from kvstore.network.wire import Wire
+from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.values.dtypes import NDArray
 from tests.server.gossip.clusters.cluster import GossipCluster, Model
 from tests.simulator.network import Faults

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 from kvstore.errors import PeerLostError
-from kvstore.machines.handle import Handle
 from kvstore.network.wire import Wire
+from kvstore.runtime.handle import Handle
 from kvstore.server.gossip.coordinator import Coordinator
 from tests.server.gossip.clusters.cluster import GossipCluster, Model, Trainer
 from tests.simulator.network import Faults

@@ -7,8 +7,6 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError, PeerLostError, ProtocolError
-from kvstore.machines.machine import Action, Adopt, Connect, Send
-from kvstore.machines.member import Member, MemberState
 from kvstore.network.messages import (
     Ack,
     Beat,
@@ -23,7 +21,9 @@ from kvstore.network.messages import (
     Values,
     Waiting,
 )
-from kvstore.terms import Failure, Role
+from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.state_machine import Action, Adopt, Connect, Send
+from kvstore.shared_types import Failure, Role
 from tests.simulator.invariants import check
 
 CONFIG = Config(

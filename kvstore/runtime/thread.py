@@ -15,15 +15,15 @@ from typing import Generic, TypeVar
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ClosedError, JoinError, KVStoreError
-from kvstore.machines.interrupts import report_briefly
-from kvstore.machines.loop import Loop
-from kvstore.machines.machine import SCHEDULER, Action
-from kvstore.machines.member import MemberMachine, silence_limit
-from kvstore.machines.transfer import TransferDisplay
 from kvstore.network.addresses import scheduler_endpoint
 from kvstore.network.security import why_refused
 from kvstore.network.transport import PacedTransport, Transport
 from kvstore.network.zmq import ZmqTransport
+from kvstore.runtime.interrupts import report_briefly
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.member import MemberStateMachine, silence_limit
+from kvstore.runtime.state_machine import SCHEDULER, Action
+from kvstore.runtime.transfer import TransferDisplay
 
 log = logging.getLogger("kvstore")
 SAY_EVERY = 3.0
@@ -36,14 +36,14 @@ FLUSH = 2.0
 
 Task = Callable[[float], Iterable[Action]]
 OnFailure = Callable[[KVStoreError], None]  # what to do with a task that cannot be carried out
-M = TypeVar("M", bound=MemberMachine)
+M = TypeVar("M", bound=MemberStateMachine)
 
 
 def _ignore(error: KVStoreError) -> None:
     pass
 
 
-class MachineThread(Generic[M]):
+class StateMachineThread(Generic[M]):
     """Runs a machine in a thread of its own. All methods may be called from any thread."""
 
     def __init__(self, config: Config, machine: M) -> None:

@@ -18,13 +18,13 @@ import zmq
 
 from kvstore.config import Config
 from kvstore.errors import AddressError, ConfigError, ParameterError, ProtocolError, ServerError
-from kvstore.machines.loop import Loop
-from kvstore.machines.machine import Action, Adopt, Connect, Reconnect, Send
 from kvstore.network.messages import PROTOCOL_VERSION, Ack, AskStatus, Beat, Failed, Leave, Message, Roster, Start
 from kvstore.network.security import identify, user_secret
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
-from kvstore.terms import Failure, Frame, Limits
+from kvstore.runtime.loop import Loop
+from kvstore.runtime.state_machine import Action, Adopt, Connect, Reconnect, Send
+from kvstore.shared_types import Failure, Frame, Limits
 
 PEER = "00112233445566aa"
 SEED = 7

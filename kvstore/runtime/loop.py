@@ -15,11 +15,11 @@ from typing import Self
 
 from kvstore.config import Config, Throttle
 from kvstore.errors import KVStoreError, to_wire
-from kvstore.machines.machine import Action, Adopt, Connect, Machine, Reconnect, Send
 from kvstore.network.messages import Failed, Message
 from kvstore.network.transport import Transport
 from kvstore.network.wire import Wire
-from kvstore.terms import Failure, Frame
+from kvstore.runtime.state_machine import Action, Adopt, Connect, Reconnect, Send, StateMachine
+from kvstore.shared_types import Failure, Frame
 
 _log = logging.getLogger(__name__)
 TEXT_LIMIT = 4000
@@ -31,7 +31,7 @@ class Loop:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: StateMachine,
         transport: Transport,
         wire: Wire,
         clock: Callable[[], float] = time.monotonic,
@@ -52,7 +52,7 @@ class Loop:
         self._has_refused = False
 
     @classmethod
-    def for_job(cls, config: Config, machine: Machine, transport: Transport, job: str = "") -> Self:
+    def for_job(cls, config: Config, machine: StateMachine, transport: Transport, job: str = "") -> Self:
         """Return a loop configured by `config`. `job`, if given, overrides the job's id there."""
         wire = Wire(job or config.job, config.limits, config.checksum)
         return cls(machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))

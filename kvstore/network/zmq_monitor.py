@@ -1,4 +1,4 @@
-"""Events of the connections under ZeroMQ's sockets."""
+"""Monitors a ZeroMQ socket for connects, disconnects and failed handshakes."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """A process's own side of membership: joining, staying alive, learning who is out, leaving. Pure.
 
 A worker or server registers with the scheduler, again in every heartbeat, until `Start` says that it is in. From then
-on it sends a sign of life in every heartbeat, and the answers tell which other processes are out. The same answers are
-the scheduler's sign of life: a scheduler that has been silent for `dead_after` is lost. Time during which this process
+on it sends a heartbeat in every heartbeat, and the answers tell which other processes are out. The same answers are
+the scheduler's heartbeat: a scheduler that has been silent for `dead_after` is lost. Time during which this process
 itself stood still does not count, since it could not hear anybody then. At the end the process says `Leave` until that
 is acknowledged.
 
@@ -31,9 +31,6 @@ from typing import TypeAlias
 
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError, KVStoreError, PeerLostError, ProtocolError
-from kvstore.machines.machine import SCHEDULER, Action, Adopt, Connect, Machine, Send
-from kvstore.machines.peer_wait import PeerWait
-from kvstore.machines.transfer import Transfer
 from kvstore.network.messages import (
     Ack,
     Beat,
@@ -50,7 +47,10 @@ from kvstore.network.messages import (
     Waiting,
 )
 from kvstore.network.report import Report
-from kvstore.terms import Role
+from kvstore.runtime.peer_wait import PeerWait
+from kvstore.runtime.state_machine import SCHEDULER, Action, Adopt, Connect, Send, StateMachine
+from kvstore.runtime.transfer import Transfer
+from kvstore.shared_types import Role
 
 LEAVE_SEQUENCE = 0  # other requests of a process are numbered from 1
 LONGEST_PAUSE = 8  # heartbeats between two attempts to return, at most
@@ -106,9 +106,10 @@ class Member:
     error: why the state is `failed`.
     waiting_text: what the job waits for, for people.
     round: the last round in which this process took part, which it tells when it returns.
-    min_workers: the scheduler's `Config.min_workers`. life: how many processes had this rank before, and were lost.
+    min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before, and were
+    lost.
     trains: this worker has begun to push. holds_model: it has weights that the servers lack.
-    report: returns the statistics to send with each sign of life.
+    report: returns the statistics to send with each heartbeat.
     """
 
     config: Config
@@ -132,7 +133,7 @@ class Member:
     waiting_text: str = ""
     round: int = 0
     min_workers: int = 0
-    life: int = 0
+    incarnation: int = 0
     trains: bool = False
     holds_model: bool = False
     report: Callable[[], Report | None] = lambda: None
@@ -226,7 +227,7 @@ class Member:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Give signs of life, ask again for what was not answered, notice that the scheduler is gone."""
+        """Give heartbeats, ask again for what was not answered, notice that the scheduler is gone."""
         # While this process itself stood still, it could not hear anybody: that time proves nothing.
         self._silence += min(max(0.0, now - self._ticked), self.config.heartbeat)
         self._ticked = now
@@ -274,7 +275,7 @@ class Member:
     def learn_of(self, gone: Gone) -> None:
         """Record that another process is out. The news may come from a server before the scheduler's roster does."""
         key = (gone.role, gone.rank)
-        if key != (self.role, self.rank) and (key not in self.gone or self.gone[key].life < gone.life):
+        if key != (self.role, self.rank) and (key not in self.gone or self.gone[key].incarnation < gone.incarnation):
             self.gone[key] = gone
             self._events.append(gone)
         if self.gone.get(key) == gone and gone.lost and gone.role is Role.WORKER:
@@ -293,14 +294,14 @@ class Member:
         """Tell the scheduler that this process ends because of an error, so that the others learn it at once."""
         if self.rank is None:
             return []
-        return [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1, life=self.life))]
+        return [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1, incarnation=self.incarnation))]
 
     def _registration(self) -> Register:
         return Register(
             role=self.role, endpoint=self.endpoint, rank=self.rank if self.joined else self.wanted_rank,
             num_workers=self.config.num_workers, num_servers=self.config.num_servers,
             chunk_elements=self.config.chunk_elements, pid=self.pid, host=self.host, settings=self.settings,
-            job=self.job, round=self.round, life=self.life, trains=self.trains,
+            job=self.job, round=self.round, incarnation=self.incarnation, trains=self.trains,
             vacant=[gone for gone in self.gone.values() if gone.vacant],
         )  # fmt: skip
 
@@ -308,7 +309,7 @@ class Member:
         first = not self.joined
         self.state, self.waiting_text, self._pause = ACTIVE, "", 1
         self.rank, self.job, self.servers = message.rank, message.job, list(message.servers)
-        self.min_workers, self.life = message.min_workers, message.life
+        self.min_workers, self.incarnation = message.min_workers, message.incarnation
         if first or self.returns:
             self._events.append(message)
         for gone in message.gone:
@@ -321,7 +322,9 @@ class Member:
             told = {(gone.role, gone.rank): gone for gone in roster.gone}
             # The loss of a successor is news, even if no roster in between showed that it had come.
             self.gone = {
-                key: told[key] if told[key].life == old.life else old for key, old in self.gone.items() if key in told
+                key: told[key] if told[key].incarnation == old.incarnation else old
+                for key, old in self.gone.items()
+                if key in told
             }
         for gone in roster.gone:
             if (gone.role, gone.rank) != (self.role, self.rank):
@@ -383,7 +386,7 @@ class Member:
         return JoinError(text, role=str(self.role), rank=self.wanted_rank, address=self.scheduler)
 
 
-class MemberMachine(Machine):
+class MemberStateMachine(StateMachine):
     """A machine that is a member of a job: that of a worker or a server."""
 
     member: Member

@@ -1,6 +1,6 @@
-"""A machine: the interface of every part that decides. It has no sockets, threads or clocks.
+"""A state machine: the interface of every part that decides. It has no sockets, threads or clocks.
 
-A machine takes (message, now) and returns what to send. `kvstore.machines.loop` runs one over a transport;
+It takes (message, now) and returns the messages to send. `kvstore.runtime.loop` runs one over a transport;
 `tests/simulator` runs a whole cluster of them in one process, on simulated time.
 """
 
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from kvstore.network.messages import Message
-from kvstore.terms import Frame
+from kvstore.shared_types import Frame
 
 SCHEDULER = "scheduler"  # address of the scheduler as seen from workers and servers
 
@@ -55,12 +55,12 @@ class Adopt:
 Action = Send | Connect | Reconnect | Adopt
 
 
-class Machine(Protocol):
+class StateMachine(Protocol):
     """A process of the job. An address is a name given at Connect, or the node id of a process that connected."""
 
     @property
     def finished(self) -> bool:
-        """True once the process may end; whatever runs the machine stops then."""
+        """True once the process may end; whatever runs it stops then."""
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
         """Handle a message. Nobody writes to `frames` later, so they may be stored. Raises KVStoreError."""
@@ -69,4 +69,4 @@ class Machine(Protocol):
         """React to a lost connection: one that we opened broke, or a message to that address could not be sent."""
 
     def tick(self, now: float) -> Iterable[Action]:
-        """Check deadlines, repeat messages, give signs of life. Called several times per heartbeat."""
+        """Check deadlines, repeat messages, give heartbeats. Called several times per heartbeat."""

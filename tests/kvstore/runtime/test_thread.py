@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from kvstore.machines.thread import avoid_preempting
+from kvstore.runtime.thread import avoid_preempting
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has this class of threads")
 
@@ -56,7 +56,7 @@ def test_a_system_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
 
 SCRIPT = """
 import os
-from kvstore.machines.thread import AtExit
+from kvstore.runtime.thread import AtExit
 one = AtExit(lambda failed: print("failed" if failed else "well", flush=True))
 """
 

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 
 from kvstore.errors import ConfigError
-from kvstore.terms import Key, Role
+from kvstore.shared_types import Key, Role
 from kvstore.values.keys import group_names
 
 log = logging.getLogger("kvstore")

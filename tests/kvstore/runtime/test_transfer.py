@@ -1,6 +1,6 @@
 """How a long transfer is shown."""
 
-from kvstore.machines.transfer import Transfer, TransferDisplay
+from kvstore.runtime.transfer import Transfer, TransferDisplay
 from kvstore.server.launch.output import Lines
 
 

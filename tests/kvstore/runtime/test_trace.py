@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import ConfigError
-from kvstore.machines.trace import DECODE, ENCODE, SEND, SUM, Step, Trace, add_to_file, chrome, events_of
-from kvstore.terms import Role
+from kvstore.runtime.trace import DECODE, ENCODE, SEND, SUM, Step, Trace, add_to_file, chrome, events_of
+from kvstore.shared_types import Role
 
 
 def test_the_parts_of_a_round_follow_each_other() -> None:

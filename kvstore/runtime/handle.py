@@ -12,8 +12,8 @@ from datetime import timedelta
 from typing import Any
 
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.machines.interrupts import interruptible
-from kvstore.parameters import convert_timeout
+from kvstore.runtime.interrupts import interruptible
+from kvstore.validation import convert_timeout
 
 
 class Handle:

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from kvstore.machines.interrupts import held, interruptible, postpone
+from kvstore.runtime.interrupts import held, interruptible, postpone
 
 
 def ctrl_c() -> None:

@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError, PeerLostError
-from kvstore.machines.machine import SCHEDULER, Adopt, Connect, Send
-from kvstore.machines.member import Member, MemberState
 from kvstore.network.messages import Ack, Beat, Failed, Gone, Leave, Message, Register, Roster, Start, Waiting
-from kvstore.terms import Failure, Role
+from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.state_machine import SCHEDULER, Adopt, Connect, Send
+from kvstore.shared_types import Failure, Role
 
 CONFIG = Config(num_workers=3, heartbeat=1.0, dead_after=6.0, timeout=20.0)
 TASK = Start(job="j", rank=2, num_workers=3, settings="{}")

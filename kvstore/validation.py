@@ -1,4 +1,4 @@
-"""Turns a user's names and values (numbers or their text) into a frozen msgspec struct, or says what is wrong."""
+"""Validates users' parameters, given as numbers or as text, and converts them into frozen msgspec structs."""
 
 from __future__ import annotations
 

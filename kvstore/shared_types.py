@@ -1,4 +1,4 @@
-"""The words that all parts share: keys, roles, frames, bounded numbers, and the bases of what messages are made of."""
+"""Types that all layers share: keys, roles, frames, bounded numbers, and the base classes of messages."""
 
 from __future__ import annotations
 

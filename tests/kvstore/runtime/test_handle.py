@@ -5,8 +5,8 @@ import signal
 import pytest
 
 from kvstore.errors import KeyNotInitializedError, OperationTimeoutError
-from kvstore.machines.handle import Handle, done_at_once
-from kvstore.machines.interrupts import held
+from kvstore.runtime.handle import Handle, done_at_once
+from kvstore.runtime.interrupts import held
 
 
 def test_a_pending_handle_times_out_and_may_be_waited_for_again() -> None:

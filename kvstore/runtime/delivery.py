@@ -12,8 +12,8 @@ from datetime import timedelta
 from typing import Any
 
 from kvstore.errors import KVStoreError
-from kvstore.machines.handle import Handle
-from kvstore.machines.interrupts import held
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.interrupts import held
 
 
 class Deliveries:

@@ -1,1 +1,0 @@
-"""What decides, without sockets, threads or clocks, and what runs it over a real network."""
