@@ -30,7 +30,6 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from kvstore.agreement import agree_on_settings
 from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.registry import parse_params
@@ -118,7 +117,7 @@ class QSVRG:
             warnings.warn(text, UserWarning, stacklevel=2)
         shared = {"lr": lr, "epoch_len": epoch_len, "snapshot": snapshot, "sampling": sampling, "average": average}
         shared |= {"levels": str(levels), "seed": str(seed), "has objective": objective is not None}
-        agree_on_settings(kv, "QSVRG", shared)
+        kv.group.check_settings("QSVRG", shared)
         self.kv, self.lr, self.epoch_len = kv, lr, epoch_len
         self._full_grad, self._sample_grad, self._objective = full_grad, sample_grad, objective
         self._names = list(keys)

@@ -95,4 +95,4 @@ class Failure(Entry, frozen=True):
 BROADCAST = "broadcast/"
 """The prefix of keys through which a binding gives all ranks rank 0's tensors."""
 SETTINGS_TOPIC = "the settings of "
-"""The prefix of an agreement's topic if the agreed value also binds replacement workers."""
+"""The prefix of an all-gather's topic if workers that join later are given its result."""

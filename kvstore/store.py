@@ -32,6 +32,7 @@ from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
 from kvstore.errors import NotSupportedError, public
+from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
 from kvstore.shared_types import Key, Role
 from kvstore.validation import canonical, wrong_parameter
@@ -65,6 +66,18 @@ class KVStore(BaseStore):
     def participation(self) -> Participation:
         """The interface through which `LocalSteps` catches up with rounds that this worker has missed."""
         return self._participation
+
+    @property
+    def group(self) -> Group:
+        """Collectives among the workers that began the job, for bindings. A replacement worker waits for none."""
+        return SingleProcessGroup()
+
+    def group_at_round(self, timeout: float | None = None) -> Group:
+        """Return collectives among the current workers, including replacements. All must be at the same `round`.
+
+        With a `timeout`, an all-gather raises OperationTimeoutError after that many seconds, even if others are busy.
+        """
+        return self.group
 
     @property
     def checkpoints(self) -> Checkpoints:

@@ -56,7 +56,7 @@ class WithinReplica:
     def _exchange(self, value: Any) -> list[Any]:
         if self._replica.size == 1:
             return [value]
-        return [deserialize(part) for part in self._replica.all_gather(serialize(value))]
+        return [deserialize(part) for part in self._replica.all_gather_bytes(serialize(value))]
 
 
 def _utils() -> Any:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import numpy as np
+import contextlib
+import logging
+from collections.abc import Collection, Mapping
 
 import torch
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
+from kvstore.bindings.torch.equalize import equalize
 from kvstore.bindings.torch.parameters import (
     Source,
+    as_stored,
     named_tensors,
     refused,
 )
 from kvstore.bindings.torch.store import Store, broadcast_tensors, open_store
+from kvstore.errors import ArrayError, KeyNotInitializedError
+from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
-from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
 
 
 def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "dist_sync") -> None:
@@ -50,19 +55,36 @@ def broadcast_optimizer_state(
     _check_root(root_rank)
     store = open_store(kvstore)
     local = getattr(optimizer, "wrapped", optimizer)
-    data = broadcast_bytes(store, serialize(local) if store.rank == 0 else None)
-    if store.rank != 0:
+    own = serialize(local) if store.rank == 0 else None
+    data = store.group.broadcast_bytes(own, "the optimizer's state")
+    if data is None:
+        log.warning("rank %d keeps its own optimizer state: rank 0 is gone, or has sent its state earlier", store.rank)
+    elif store.rank != 0:
         deserialize_into(local, data, "the state that rank 0 sent")
 
 
-def broadcast_bytes(store: KVStore, data: NDArray | None) -> Any:
-    """Return rank 0's bytes on all ranks; None if it has none. A rank that passes the same bytes downloads nothing."""
-    size = torch.tensor(0 if data is None else len(data))
-    broadcast_tensors(store, {"optimizer.size": size})
-    state = torch.from_numpy(np.zeros(int(size), np.uint8) if data is None or len(data) != size else data)
-    broadcast_tensors(store, {"optimizer.state": state})
-    broadcast_tensors(store, {"optimizer.state": state[:0]})  # an empty value frees the store's copy
-    return state.numpy() if size else None
+def equalize_workers(
+    store: KVStore, tensors: Mapping[str, torch.Tensor], topic: str, unknown_to_joiners: Collection[str] = ()
+) -> list[str]:
+    """`equalize` among the store's current workers, which are at the same round. Return the names that differed.
+
+    Args:
+        unknown_to_joiners: untrained tensors that have changed since the job began. In a job that workers may join,
+            the servers get them even if all current workers have them.
+    """
+    if not tensors or store.num_workers == 1:
+        return []
+    if not store.checkpoints.workers_replaceable:
+        return equalize(store.group_at_round(), tensors, topic).differed
+    differed, is_root = equalize(store.group_at_round(), tensors, topic, always=unknown_to_joiners)
+    if is_root:
+        # Later joiners pull the frozen parameters from the keys of the initial broadcast. There is none with
+        # `sync_frozen=False`, or for a parameter that is new or has a new shape.
+        for name in unknown_to_joiners:
+            if isinstance(tensors[name], torch.nn.Parameter):
+                with contextlib.suppress(KeyNotInitializedError, ArrayError):
+                    store.set_value(BROADCAST + name, as_stored(tensors[name]))
+    return differed
 
 
 def _check_root(root_rank: int) -> None:

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.broadcast import broadcast_bytes
+from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
 from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
-from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
-from kvstore.bindings.torch.store import FLAGS, BindingKeys, broadcast_tensors
+from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.store import FLAGS, BindingKeys
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.distributed.store import DistStore
-from kvstore.errors import MismatchError
 from kvstore.store import KVStore
-from kvstore.values.arrays import host_view
-from kvstore.values.dtypes import as_bytes_view
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -85,10 +80,10 @@ class Replicas:
         if not (some_edited or (some_stepped and some_skipped)):
             return
         frozen = _parameters_in(self._frozen)
-        if not reconcile(self._store, self._parameters.tensors | frozen):
+        if not equalize_workers(self._store, self._parameters.tensors | frozen, "edited weights"):
             return
-        state = broadcast_bytes(self._store, serialize(self._optimizer))
-        if self._store.rank:
+        state = self._store.group.broadcast_bytes(serialize(self._optimizer), "the optimizer's state")
+        if self._store.rank and state is not None:
             deserialize_into(self._optimizer, state, "the state that rank 0 sent")
         self._edits.accept(self._parameters.tensors)
         self._frozen_edits.accept(frozen)
@@ -161,7 +156,7 @@ class StoredWeights:
         """Give all ranks rank 0's frozen and sparse parameters, since some rank has edited one."""
         parameters, frozen = self._parameters, _parameters_in(self._parameters.frozen)
         tables = {name: tensor for name, tensor in parameters.tensors.items() if name in parameters.sparse}
-        if reconcile(self._keys.store, tables | frozen) and edited:
+        if equalize_workers(self._keys.store, tables | frozen, "edited weights", unknown_to_joiners=frozen) and edited:
             log.warning(_EDITED, self._keys.store.rank, edited[0], "all ranks continue with rank 0's weights")
         self._frozen_edits.accept(frozen)
 
@@ -198,20 +193,3 @@ class StoredWeights:
 def _parameters_in(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Leave out buffers, which are local to each rank."""
     return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
-
-
-def reconcile(store: KVStore, tensors: Mapping[str, Tensor]) -> bool:
-    """Give all ranks rank 0's values, and return whether they differed. All ranks call it, with the same names."""
-    if not tensors or not isinstance(store, DistStore) or store.replaces:
-        return False
-    digest = hashlib.sha256()
-    for name, tensor in tensors.items():
-        digest.update(name.encode())
-        if has_elements(tensor):
-            digest.update(as_bytes_view(host_view(as_stored(tensor), name).reshape(-1)))
-    try:
-        store.agree("edited weights", digest.hexdigest())
-    except MismatchError:
-        broadcast_tensors(store, tensors)
-        return True
-    return False

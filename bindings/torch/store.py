@@ -6,7 +6,6 @@ them their keys: the first on a store uses the parameters' names, the next ones 
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from collections import Counter
@@ -260,9 +259,8 @@ class BindingKeys:
 
 def check_settings(store: KVStore, binding: str, compression: Compression | None, **settings: object) -> None:
     """Raise MismatchError on all ranks, with names and values, unless they all create a binding with these settings."""
-    if isinstance(store, DistStore) and store.num_workers > 1 and not store.replaces:
-        params = None if compression is None else params_to_strings(parse_params(compression))
-        store.agree(f"the settings of {binding}", json.dumps({"compression_params": params, **settings}))
+    params = None if compression is None else params_to_strings(parse_params(compression))
+    store.group.check_settings(binding, {"compression_params": params, **settings})
 
 
 def skips_step(error: Exception) -> bool:

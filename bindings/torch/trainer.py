@@ -9,12 +9,13 @@ from typing import Annotated, Any, TypeAlias, cast
 from msgspec import Meta
 
 import torch
+from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
-from kvstore.bindings.torch.replicas import Replicas, StoredWeights, reconcile
+from kvstore.bindings.torch.replicas import Replicas, StoredWeights
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.store import (
@@ -335,7 +336,7 @@ class Trainer:
         if change := self._parameters.refresh():
             self._define(change.defined)
             self._weights.accept(change.defined)
-            reconcile(self.kvstore, change.frozen)
+            equalize_workers(self.kvstore, change.frozen, "new frozen tensors", unknown_to_joiners=change.frozen)
             if self._owns_optimizer:
                 _update_parameters(self._torch_optimizer("step"), self._parameters, change)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from kvstore.checkpoint.consensus import Exchange
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.compat.consensus import Exchange, agreement_exchange
+from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 
@@ -34,6 +35,7 @@ class Checkpoints:
         self.user_state: UserState = {}
         self.registry = Registry()
         self._save = save
+        self._group: Group = SingleProcessGroup()
 
     @property
     def periodic_due(self) -> bool:
@@ -58,8 +60,8 @@ class Checkpoints:
         self.registry.after_load(method)
 
     def agreement(self, topic: str, context: str) -> Exchange:
-        """Return the exchange among the store's workers for `run_on_all_ranks`; see `agreement_exchange`."""
-        return lambda result, error: [result]
+        """An earlier form of `store.group.run_on_all_ranks`; see `kvstore.compat.consensus`."""
+        return agreement_exchange(lambda text: self._group.check_equal(text, topic), context)
 
     def save_servers(self, path: Path) -> Checkpoint:
         """Write the keys and the optimizer on the lowest live rank, and return the rest of this worker's codec state.

@@ -14,6 +14,7 @@ OPTIMIZER_GROUP = "kvstore.optimizers"
 MODULES = {
     "kvstore.bindings.torch.replacement": "kvstore.bindings.torch.local_steps.replacement",
     "kvstore.bindings.torch.states": "kvstore.compat.states",
+    "kvstore.checkpoint.consensus": "kvstore.compat.consensus",
     "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",
     "kvstore.dist.store": "kvstore.distributed.store",
     "kvstore.distributed.lane": "kvstore.distributed.session.lane",

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from kvstore.compression.policy import CompressionPolicy, policy_from_json, policy_to_json
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import ConfigError
+from kvstore.group.group import Group
 from kvstore.network.messages import (
-    Agree,
     AskStatus,
     Barrier,
     Message,
@@ -20,7 +19,6 @@ from kvstore.network.messages import (
     SetOptimizer,
     Status,
 )
-from kvstore.network.messages.broadcast import HeldEntry
 from kvstore.optimizer.spec import OptimizerSpec, find_optimizer, spec_from_json, spec_to_json
 from kvstore.optimizer.table import is_elementwise
 from kvstore.runtime.state_machine import SCHEDULER, server_address
@@ -28,8 +26,6 @@ from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import Template
 
 log = logging.getLogger("kvstore")
-COMPARED_WHOLE = 10_000
-"""`agree` sends at most this many characters of a value; a longer one is compared by its digest."""
 COMPILING = 60.0
 """Seconds beyond the usual that servers have to compile kernels: as a rule they need 3 to 13, once."""
 
@@ -41,13 +37,14 @@ class JobSettings:
     server. Each rank numbers its calls on a topic; this number, the turn, matches up the calls of different ranks.
     """
 
-    def __init__(self, calls: Calls, rank: int, num_servers: int) -> None:
+    def __init__(self, calls: Calls, group: Group, num_servers: int) -> None:
+        self.group = group
         self.compression: CompressionPolicy | None = None
         self.needs_whole = False
         self._needs_whole_tables = False
         self.with_own_optimizer: set[Key] = set()
         self._calls = calls
-        self._rank = rank
+        self._rank = group.rank
         self._num_servers = num_servers
         self._has_optimizer = False
         self._turns: dict[str, int] = {}
@@ -93,7 +90,7 @@ class JobSettings:
     def set_compression(self, policy: CompressionPolicy | None, flush: bool = True) -> None:
         """Return once every rank has called this with the same policy, and the servers are ready for such pushes."""
         text = policy_to_json(policy)
-        self.agree("compression", text)
+        self.group.check_equal(text, "compression")
         message = SetCompression(sequence=0, rank=self._rank, params=text, flush=flush)
         self._calls.run("set_gradient_compression", to_all_servers(self._num_servers, message), longer=COMPILING)
         self.compression = policy
@@ -104,22 +101,6 @@ class JobSettings:
         if in_force != (None if wanted is None else policy_to_json(wanted)):
             log.warning("rank %d is using the job's compression instead of its own: %s", self._rank, in_force or "none")
         self.compression = policy_from_json(in_force) if in_force else None
-
-    def agree(self, topic: str, value: str, held: Sequence[HeldEntry] = (), beside: Sequence[int] = ()) -> object:
-        """Return once every rank has given the same value for its next turn of `topic`; else raise MismatchError.
-
-        `held`, `beside` and the answer that is returned are those of `Agree`.
-        """
-        turn = self._next_turn(topic)
-        if len(value) > COMPARED_WHOLE:
-            digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
-            value = f"{value[:COMPARED_WHOLE]}... ({len(value)} characters, digest {digest})"
-        message = Agree(
-            sequence=0, rank=self._rank, topic=topic, turn=turn, value=value, held=list(held), beside=list(beside),
-            timeout=UNTIL_DEADLINE,
-        )  # fmt: skip
-        ((answer, _),) = self._calls.run(f"agreement on {topic}", [Request(SCHEDULER, message)])
-        return answer
 
     def barrier(self) -> None:
         """Return once every rank has called it as often as this one."""

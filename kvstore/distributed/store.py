@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from os import PathLike
@@ -27,17 +26,18 @@ from kvstore.distributed.exchange import (
     prepare_round,
     result_of_pull,
 )
+from kvstore.distributed.group import StoreGroup
 from kvstore.distributed.key import Destination, DistKey, avoid_overlap, collect
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
 from kvstore.distributed.settings import JobSettings
-from kvstore.distributed.slots import SlotsWarning
 from kvstore.distributed.startup.assign import Assigner
 from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
+from kvstore.group.group import Group
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.runtime.delivery import Deliveries
@@ -84,14 +84,14 @@ class DistStore(KVStore):
         self._thread = WorkerThread(config)
         self._thread.start()
         self._keys: KeyTable[DistKey] = KeyTable(self.rank)
-        self._slots_warning = SlotsWarning(self._member)
         self._calls = Calls(config, self._thread, self._lock.let_pass)
         self._rounds = Rounds(self._calls, self._thread.trace)
         self._deliveries = Deliveries()
         self._first_pushes = FirstPushes(self._member.send_fingerprints)
-        self._settings = JobSettings(self._calls, self.rank, config.num_servers)
+        self._group = StoreGroup(self._calls, config, self.rank, self._opened, self._member.min_workers > 0)
+        self._settings = JobSettings(self._calls, self._group, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
-        self._comparer = Comparer(self._calls, self._settings, config, self._member.servers)
+        self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
         machine = self._thread.machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, machine, self._calls, self._settings, self._keys, self._opened, self._sync
@@ -134,8 +134,6 @@ class DistStore(KVStore):
 
     @property
     def num_workers(self) -> int:
-        if self._config.max_workers:
-            self._slots_warning.note_read(sys._getframe(1).f_globals.get("__name__", ""))
         return self._config.num_workers
 
     @property
@@ -372,8 +370,15 @@ class DistStore(KVStore):
 
     def agree(self, topic: str, value: str) -> None:
         """Wait until every rank has given its value for this topic. Raises MismatchError on all if they differ."""
-        with self._opened():
-            self._settings.agree(topic, value)
+        self._group.check_equal(value, topic)
+
+    @property
+    def group(self) -> Group:
+        return self._group
+
+    def group_at_round(self, timeout: float | None = None) -> Group:
+        # Asynchronous workers are at different rounds, so only the order of their calls can pair them up.
+        return self._group.at_round(self.round if self._sync else None, timeout)
 
     def expect_identical_pushes(self) -> None:
         """Turn off the warning that this worker pushes the same values as another. Call it before the first push."""

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from kvstore.agreement import agree_on_settings
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
 from kvstore.optimizer.spec import OptimizerSpec
@@ -74,4 +73,4 @@ def check_equal_on_all_ranks(
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
     codec = RAW if compression_params is None else parse_params(compression_params)
     settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}
-    agree_on_settings(kv, "LocalSteps", settings)
+    kv.group.check_settings("LocalSteps", settings)

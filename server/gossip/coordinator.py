@@ -46,7 +46,7 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError
 from kvstore.gossip.settings import GossipSettings
-from kvstore.network.messages import Ack, Agree, Barrier, Exited, Message, Register, Roster, Start, Status
+from kvstore.network.messages import Ack, AllGather, Barrier, Exited, Message, Register, Roster, Start, Status
 from kvstore.network.messages.gossip import AskSource, Finish, Ready, Result, RoundEnd
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.gossip.journal import Journal, Known
@@ -208,7 +208,7 @@ class Coordinator(Membership):
             return self.tell_start(process, now)  # a Register came late, after its Ready, and the Start was lost
         return [*super().beat(process, now), *self.training.repeat(worker, now)]
 
-    def call(self, process: Process, message: Barrier | Agree, now: float) -> list[Action]:
+    def call(self, process: Process, message: Barrier | AllGather, now: float) -> list[Action]:
         """Take part in a barrier or an agreement. A worker that is still catching up neither waits nor is awaited."""
         if self.training.round and self.workers[process.rank].phase is Phase.PREPARING:
             return [Send(process.node, Ack(sequences=[message.sequence]))]

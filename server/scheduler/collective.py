@@ -1,17 +1,22 @@
-"""Calls that every worker makes: barriers, and values that all must agree on.
+"""The scheduler's side of barriers and all-gathers: whom a call waits for, and what each caller gets. Pure.
 
-The `turn`-th calls of all workers belong together. They are settled once, with one outcome for all: complete, a
-mismatch, a worker that is gone, or the earliest deadline of those that wait. A worker that asks again, or comes late,
-gets the same outcome. A worker makes one such call at a time. So once all workers are in different calls, none of these
-would ever end, and they fail at once.
+Calls with the same topic, round and turn belong together. They are settled once, with one outcome for all: the values,
+a worker that is gone, or the earliest deadline of the callers. A worker that repeats its call, or comes late, gets the
+same outcome. A worker makes one call at a time, so once all are in different calls, these fail at once.
 
-Where a job cannot do without a worker, `depart` ends the calls that need it. Where it can, `expect` says whose calls
-are needed from now on."""
+- A barrier, or an all-gather without a round, waits for the workers that began the job. A replacement worker is at
+  another point of its program, and is answered at once.
+- An all-gather at a round waits for all workers that take part in rounds. A worker that is still entering may take
+  part too. If it comes late, it gets the result without its own value.
+
+When a worker is out, a job that needs it calls `depart`, which fails the calls. Other jobs call `expect`.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import NamedTuple
 
 from kvstore.errors import (
     KVStoreError,
@@ -21,55 +26,91 @@ from kvstore.errors import (
     PeerLostError,
     ProtocolError,
 )
-from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
-from kvstore.network.messages.broadcast import Compared, ComparedEntry
-from kvstore.server.scheduler.differences import differences
-from kvstore.server.scheduler.holders import compare
+from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
 from kvstore.server.scheduler.process import listed
-from kvstore.shared_types import SETTINGS_TOPIC, Failure
+from kvstore.shared_types import SETTINGS_TOPIC, Failure, Frame
 
-Answer: TypeAlias = tuple[int, Ack | Compared | Failed]
-"""A worker's rank and what to tell it."""
+_CALLS_SHOWN = 8
 
-_VALUE_SHOWN = 300
-_GROUPS_SHOWN = 8
+
+class Answer(NamedTuple):
+    """A message for the worker of this rank."""
+
+    rank: int
+    message: Ack | AllGathered | Failed
+    frames: Sequence[Frame] = ()
+
+
+class _Name(NamedTuple):
+    """Identifies the calls that belong together. A barrier has no topic."""
+
+    topic: str | None
+    round: int | None
+    turn: int
+
+    def __str__(self) -> str:
+        if self.topic is None:
+            return f"barrier {self.turn}"
+        if self.round is None:
+            return f"agreement on {self.topic} (call {self.turn})"
+        return f"agreement on {self.topic} (round {self.round}, call {self.turn})"
+
+
+@dataclass
+class _Call:
+    request: Barrier | AllGather
+    incarnation: int
+    deadline: float
+
+
+@dataclass
+class _Values:
+    """The values of an all-gather, as `AllGathered` lists them. Most are equal, so each is sent only once."""
+
+    ranks: list[tuple[int, int]] = field(default_factory=list)
+    frames: list[bytes] = field(default_factory=list)
+
+    def answer(self, request: Barrier | AllGather, is_late: bool) -> Answer:
+        if isinstance(request, Barrier):
+            return Answer(request.rank, Ack(sequences=[request.sequence]))
+        message = AllGathered(sequence=request.sequence, ranks=self.ranks, is_late=is_late)
+        return Answer(request.rank, message, self.frames)
 
 
 @dataclass
 class _Gathering:
-    """One barrier or agreement: the calls that have arrived, by rank, and its outcome once it is settled."""
+    """One barrier or all-gather: the calls that have arrived, by rank, and the outcome once it is settled."""
 
-    name: str
+    name: _Name
     began: float
-    calls: dict[int, Barrier | Agree] = field(default_factory=dict)
-    deadlines: dict[int, float] = field(default_factory=dict)
-    settled: bool = False
-    error: KVStoreError | None = None
-    late: set[int] = field(default_factory=set)
-    """Workers that had not called when it was settled, and will."""
-    compared: list[ComparedEntry] | None = None
+    calls: dict[int, _Call] = field(default_factory=dict)
+    outcome: _Values | KVStoreError | None = None
+    missing: set[int] = field(default_factory=set)
+    """Workers that had not called when it was settled, and still need the outcome."""
 
-    def answer(self, rank: int) -> Answer:
-        sequence = self.calls[rank].sequence
-        if self.compared is not None:
-            return rank, Compared(sequence=sequence, entries=self.compared)
-        if self.error is None:
-            return rank, Ack(sequences=[sequence])
-        return rank, Failed(sequence=sequence, failure=Failure.of(self.error))
+    def answer(self, request: Barrier | AllGather, is_late: bool = False) -> Answer:
+        assert self.outcome is not None
+        if isinstance(self.outcome, KVStoreError):
+            return Answer(request.rank, Failed(sequence=request.sequence, failure=Failure.of(self.outcome)))
+        return self.outcome.answer(request, is_late)
 
 
 class Collective:
-    """All unsettled and recently settled calls of a job that starts with `workers` workers."""
+    """All open and recently settled calls of a job that starts with `workers` workers."""
 
     def __init__(self, workers: int) -> None:
-        self._workers = set(range(workers))
-        self._gatherings: dict[tuple[str | None, int], _Gathering] = {}  # by topic (None: a barrier) and turn
+        self._original: Set[int] = set(range(workers))
+        self._replacements: Set[int] = set()
+        self._entering: Set[int] = set()
         self._gone: dict[int, Gone] = {}
-        self._answered: dict[int, int] = {}
-        """The sequence number of each worker's last settled call. A call with a lower one is only a late repeat."""
+        self._gatherings: dict[_Name, _Gathering] = {}
+        self._answered: dict[tuple[int, int], int] = {}
+        """The sequence number of the last settled call, by rank and incarnation. A lower one is only a late repeat."""
         self._next_barrier = 1
-        self._settings: dict[str, list[str]] = {}
-        """The values that workers have agreed on, for each topic that begins with `SETTINGS_TOPIC`."""
+        self._latest_round: int | None = None
+        """That of the last all-gather at a round. Its outcomes are kept for workers that are still joining."""
+        self._settings: dict[str, list[_Values]] = {}
+        """The values on which the workers agreed, for each topic that begins with `SETTINGS_TOPIC`."""
 
     @property
     def waits(self) -> bool:
@@ -78,120 +119,156 @@ class Collective:
     @property
     def turn(self) -> int:
         """The turn of the barrier that workers wait in, or else of the next one."""
-        open_turns = [turn for (topic, turn), call in self._gatherings.items() if topic is None and not call.settled]
+        open_turns = [gathering.name.turn for gathering in self._open() if gathering.name.topic is None]
         return min(open_turns, default=self._next_barrier)
 
-    def call(self, request: Barrier | Agree, now: float) -> list[Answer]:
+    def call(self, request: Barrier | AllGather, now: float, incarnation: int = 0) -> list[Answer]:
         """Take a worker's call. Raises ProtocolError if it calls one turn twice."""
-        topic = request.topic if isinstance(request, Agree) else None
-        name = f"barrier {request.turn}" if topic is None else f"agreement on {topic} (call {request.turn})"
-        if topic is None:
+        if isinstance(request, Barrier):
+            name = _Name(None, None, request.turn)
+        else:
+            name = _Name(request.topic, request.round, request.turn)
+        if incarnation and name.round is None:
+            return [self._recorded_settings(request).answer(request, is_late=True)]
+        if name.topic is None:
             self._next_barrier = max(self._next_barrier, request.turn + 1)
-        gathering = self._gatherings.setdefault((topic, request.turn), _Gathering(name, now))
-        new = request.rank not in gathering.calls
-        earlier = gathering.calls.setdefault(request.rank, request)
-        if earlier.sequence != request.sequence:
+
+        gathering = self._gatherings.setdefault(name, _Gathering(name, now))
+        earlier = gathering.calls.get(request.rank)
+        is_repeat = earlier is not None and earlier.incarnation == incarnation
+        if earlier is not None and is_repeat and earlier.request.sequence != request.sequence:
             raise ProtocolError(
-                f"worker {request.rank} called {name} twice, with sequence numbers {earlier.sequence} and "
+                f"worker {request.rank} called {name} twice, with sequence numbers {earlier.request.sequence} and "
                 f"{request.sequence}"
             )
-        if new:
-            gathering.deadlines[request.rank] = now + request.timeout
-        if gathering.settled:
-            return [gathering.answer(request.rank)]
-        return (self._settle_if_decided(gathering) or self._settle_crossed()) if new else []
-
-    def check_replacement(self, request: Barrier | Agree) -> Ack | Failed:
-        """Answer a replacement worker at once. Its settings must be ones that the other workers have agreed on."""
-        if isinstance(request, Agree) and request.value not in self._settings.get(request.topic, [request.value]):
-            own, agreed = differences([request.value, self._settings[request.topic][-1]])
-            text = (
-                f"rank {request.rank} is a replacement worker, and {request.topic} differ from the job's: it has "
-                f"{own}, but the job has {agreed}. Start it with the job's values"
-            )
-            return Failed(sequence=request.sequence, failure=Failure.of(MismatchError(text, rank=request.rank)))
-        return Ack(sequences=[request.sequence])
+        if gathering.outcome is not None:
+            gathering.missing.discard(request.rank)
+            return [gathering.answer(request, is_late=not is_repeat)]
+        if is_repeat:
+            return []
+        gathering.calls[request.rank] = _Call(request, incarnation, now + request.timeout)
+        return self._settle_if_decided(gathering) or self._settle_deadlock()
 
     def depart(self, gone: Gone) -> list[Answer]:
-        """Note that a worker is out that the job cannot do without. Whoever waits for it, now or later, is told."""
+        """Fail the calls, present and future, that need a worker which is out."""
         self._gone[gone.rank] = gone
-        return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
+        return self._settle_decided()
 
-    def expect(self, workers: set[int]) -> list[Answer]:
-        """Wait for the calls of these workers from now on, and forget those of others."""
-        if workers == self._workers:
-            return []
-        self._workers = workers
-        for gathering in self._gatherings.values():
-            gathering.late &= workers
-            if not gathering.settled:
-                gathering.calls = {rank: call for rank, call in gathering.calls.items() if rank in workers}
-        self._gatherings = {key: gathering for key, gathering in self._gatherings.items() if gathering.calls}
-        return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
+    def expect(
+        self, original: Set[int], replacements: Set[int] = frozenset(), entering: Set[int] = frozenset()
+    ) -> list[Answer]:
+        """Follow the roster, and forget the calls of workers that are out.
+
+        Args:
+            original: the live workers that began the job.
+            replacements: those that joined later, and take part in rounds.
+            entering: those that joined later, and have not pushed yet.
+        """
+        self._original, self._replacements, self._entering = original, replacements, entering
+        live = original | replacements | entering
+        for gathering in list(self._gatherings.values()):
+            gathering.missing &= live
+            if gathering.outcome is None:
+                gathering.calls = {rank: call for rank, call in gathering.calls.items() if rank in live}
+            if not gathering.calls:
+                del self._gatherings[gathering.name]
+        return self._settle_decided()
 
     def extend(self, now: float) -> None:
-        """Give those who wait their timeouts again, because a transfer has made progress or a worker is busy."""
+        """Restart the callers' timeouts, because a transfer has made progress or a worker is busy."""
         for gathering in self._open():
-            for rank, call in gathering.calls.items():
-                gathering.deadlines[rank] = now + call.timeout
+            for call in gathering.calls.values():
+                call.deadline = now + call.request.timeout
 
     def tick(self, now: float) -> list[Answer]:
-        """Settle what is overdue, and forget what nobody can ask about again."""
+        """Settle the overdue calls, and forget those that no worker can ask about again."""
         answers: list[Answer] = []
         for gathering in self._open():
-            deadline = min(gathering.deadlines[rank] for rank in gathering.calls)
+            deadline = min(call.deadline for call in gathering.calls.values())
             if now >= deadline:
-                missing = sorted(self._workers - gathering.calls.keys())
-                text = (
-                    f"{gathering.name} did not complete within {round(deadline - gathering.began, 1):g} s: not called "
-                    f"yet by worker {listed(missing)} (of {len(self._workers)}) (KVSTORE_TIMEOUT sets the limit)"
-                )
-                answers += self._settle(gathering, OperationTimeoutError(text, rank=missing[0]))
-        self._forget(now)
+                answers += self._settle(gathering, self._timeout_error(gathering, deadline))
+        for gathering in list(self._gatherings.values()):
+            if self._is_obsolete(gathering, now):
+                del self._gatherings[gathering.name]
         return answers
 
     def _open(self) -> list[_Gathering]:
-        return [gathering for gathering in self._gatherings.values() if not gathering.settled]
+        return [gathering for gathering in self._gatherings.values() if gathering.outcome is None]
+
+    def _awaited(self, gathering: _Gathering) -> Set[int]:
+        if gathering.name.round is None:
+            return self._original
+        return self._original | self._replacements
+
+    def _recorded_settings(self, request: Barrier | AllGather) -> _Values:
+        """A replacement repeats its script's start, so any settings that the job has had are right for it."""
+        if isinstance(request, Barrier) or request.topic not in self._settings:
+            return _Values()
+        recorded = self._settings[request.topic]
+        for values in recorded:
+            if values.frames == [request.value.encode()]:
+                return values
+        return recorded[-1]
+
+    def _settle_decided(self) -> list[Answer]:
+        return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
     def _settle_if_decided(self, gathering: _Gathering) -> list[Answer]:
         error = self._obstacle(gathering)
-        if error is None and not self._workers <= gathering.calls.keys():
+        if error is not None:
+            return self._settle(gathering, error)
+        if not self._awaited(gathering) <= gathering.calls.keys():
             return []
-        return self._settle(gathering, error or _difference(gathering))
+        values = self._values(gathering)
+        topic, round, _ = gathering.name
+        if round is not None:
+            self._latest_round = round
+        if topic is not None and topic.startswith(SETTINGS_TOPIC) and len(values.frames) == 1:
+            self._settings.setdefault(topic, []).append(values)
+        return self._settle(gathering, values)
 
-    def _settle_crossed(self) -> list[Answer]:
-        """End all calls if every live worker waits in one, and none can complete."""
-        waiting = {
-            rank: gathering.name
-            for gathering in self._open()
-            for rank, call in gathering.calls.items()
-            if call.sequence > self._answered.get(rank, -1)
-        }
-        if not self._workers - self._gone.keys() <= waiting.keys():
+    def _values(self, gathering: _Gathering) -> _Values:
+        """The first rank is the root, so those that have trained the longest come first."""
+        ranks = sorted(gathering.calls, key=lambda rank: (rank not in self._original, rank in self._entering, rank))
+        frame_of: dict[str, int] = {}
+        values = _Values()
+        for rank in ranks:
+            request = gathering.calls[rank].request
+            if isinstance(request, AllGather):
+                values.ranks.append((rank, frame_of.setdefault(request.value, len(frame_of))))
+        values.frames = [value.encode() for value in frame_of]
+        return values
+
+    def _settle_deadlock(self) -> list[Answer]:
+        """Fail all calls if every awaited worker waits in one, since none can complete."""
+        awaited: set[int] = set()
+        waiting: dict[int, _Name] = {}
+        for gathering in self._open():
+            awaited |= self._awaited(gathering)
+            for rank, call in gathering.calls.items():
+                if call.request.sequence > self._answered.get((rank, call.incarnation), -1):
+                    waiting[rank] = gathering.name
+        if not awaited - self._gone.keys() <= waiting.keys():
             return []
-        places: dict[str, list[int]] = {}
-        for rank, name in sorted(waiting.items()):
-            places.setdefault(name, []).append(rank)
-        where = "; ".join(f"worker {listed(ranks)} in {name}" for name, ranks in list(places.items())[:_GROUPS_SHOWN])
+        ranks_by_call: dict[_Name, list[int]] = {}
+        for rank in sorted(waiting):
+            ranks_by_call.setdefault(waiting[rank], []).append(rank)
+        places = [f"worker {listed(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
         error = MismatchError(
-            f"deadlock: the workers are waiting for each other in different calls: {where}. Make these calls on every "
-            "rank, in the same order"
+            f"deadlock: the workers are waiting for each other in different calls: {'; '.join(places[:_CALLS_SHOWN])}. "
+            "Make these calls on every rank, in the same order"
         )
         return [answer for gathering in self._open() for answer in self._settle(gathering, error)]
 
-    def _settle(self, gathering: _Gathering, error: KVStoreError | None) -> list[Answer]:
-        gathering.settled, gathering.error = True, error
-        gathering.late = self._workers - gathering.calls.keys()
-        if error is None:
-            gathering.compared = compare(
-                {rank: call for rank, call in gathering.calls.items() if isinstance(call, Agree)}
-            )
-            first = next(iter(gathering.calls.values()))
-            if isinstance(first, Agree) and first.topic.startswith(SETTINGS_TOPIC):
-                self._settings.setdefault(first.topic, []).append(first.value)
-        for rank, call in gathering.calls.items():
-            self._answered[rank] = max(self._answered.get(rank, -1), call.sequence)
-        return [gathering.answer(rank) for rank in sorted(gathering.calls)]
+    def _settle(self, gathering: _Gathering, outcome: _Values | KVStoreError) -> list[Answer]:
+        gathering.outcome = outcome
+        gathering.missing = set(self._awaited(gathering) - gathering.calls.keys())
+        answers = []
+        for rank, call in sorted(gathering.calls.items()):
+            caller = (rank, call.incarnation)
+            self._answered[caller] = max(self._answered.get(caller, -1), call.request.sequence)
+            answers.append(gathering.answer(call.request))
+        return answers
 
     def _obstacle(self, gathering: _Gathering) -> KVStoreError | None:
         for rank, gone in sorted(self._gone.items()):
@@ -204,25 +281,19 @@ class Collective:
                 return PeerLeftError(f"{text} closed its store without calling it", role=str(gone.role), rank=rank)
         return None
 
-    def _forget(self, now: float) -> None:
-        # A worker stops asking after its own timeout, but one that has not called yet still needs the outcome.
-        live = self._workers - self._gone.keys()
-        for key, gathering in list(self._gatherings.items()):
-            expired = gathering.settled and now > max(gathering.deadlines.values())
-            if expired and not live & gathering.late - gathering.calls.keys():
-                del self._gatherings[key]
+    def _timeout_error(self, gathering: _Gathering, deadline: float) -> OperationTimeoutError:
+        awaited = self._awaited(gathering)
+        missing = sorted(awaited - gathering.calls.keys())
+        return OperationTimeoutError(
+            f"{gathering.name} did not complete within {round(deadline - gathering.began, 1):g} s: not called "
+            f"yet by worker {listed(missing)} (of {len(awaited)}) (KVSTORE_TIMEOUT sets the limit)",
+            rank=missing[0],
+        )
 
-
-def _difference(gathering: _Gathering) -> MismatchError | None:
-    groups: dict[str, list[int]] = {}
-    for rank, call in sorted(gathering.calls.items()):
-        groups.setdefault(call.value if isinstance(call, Agree) else "", []).append(rank)
-    if len(groups) <= 1:
-        return None
-    lines = [
-        f"  rank{'s' if len(members) > 1 else ''} {listed(members)}: "
-        + (value if len(value) <= _VALUE_SHOWN else f"{value[:_VALUE_SHOWN]}... ({len(value)} characters)")
-        for value, members in list(zip(differences(list(groups)), groups.values(), strict=True))[:_GROUPS_SHOWN]
-    ]
-    more = f"\n  and {len(groups) - _GROUPS_SHOWN} other values" if len(groups) > _GROUPS_SHOWN else ""
-    return MismatchError(f"{gathering.name} failed: every rank must pass the same value\n" + "\n".join(lines) + more)
+    def _is_obsolete(self, gathering: _Gathering, now: float) -> bool:
+        if gathering.outcome is None or gathering.missing - self._gone.keys():
+            return False
+        if gathering.name.round is not None and gathering.name.round == self._latest_round:
+            return False
+        # A caller repeats its request, after a lost connection, until its own timeout.
+        return now > max(call.deadline for call in gathering.calls.values())

@@ -34,7 +34,7 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.network import messages
-from kvstore.network.messages import Agree, Barrier, Beat, Exited, Gone, Leave, Message, Register
+from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Gone, Leave, Message, Register
 from kvstore.runtime.member import others_may_come, silence_limit
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
@@ -83,7 +83,7 @@ class Membership:
         self.ranks = 0
         self._collective = Collective(config.num_workers)
         self._identical = IdenticalWorkers()
-        self._early: list[tuple[str, Barrier | Agree]] = []
+        self._early: list[tuple[str, Barrier | AllGather]] = []
         """Calls of processes that have not registered again since this scheduler took the place of another one."""
         self._ended: list[tuple[str, Exited]] = []
         """What a launcher saw end before this scheduler knew of the job."""
@@ -110,11 +110,11 @@ class Membership:
                 return []
             case Register():
                 return self._register(sender, message, now)
-            case Beat() | Leave() | Barrier() | Agree():
+            case Beat() | Leave() | Barrier() | AllGather():
                 process = self.member(sender, message, now)
                 if not isinstance(process, KVStoreError):
                     return self._receive_member(process, message, now)
-                if self.policy.resumes and sender not in self.processes and isinstance(message, Barrier | Agree):
+                if self.policy.resumes and sender not in self.processes and isinstance(message, Barrier | AllGather):
                     self._early.append((sender, message))  # it hears that it has to register again, and waits
                     return [failed(sender, process)]
                 return [failed(sender, process, getattr(message, "sequence", None))]
@@ -203,8 +203,10 @@ class Membership:
         process.hear(now)
         return process
 
-    def _receive_member(self, process: Process, message: Beat | Leave | Barrier | Agree, now: float) -> list[Action]:
-        if isinstance(message, Barrier | Agree):
+    def _receive_member(
+        self, process: Process, message: Beat | Leave | Barrier | AllGather, now: float
+    ) -> list[Action]:
+        if isinstance(message, Barrier | AllGather):
             return self.call(process, message, now)
         process.report = message.report or process.report
         if message.fingerprints:
@@ -286,7 +288,7 @@ class Membership:
                         gone.incarnation,
                         gone,
                     )
-            self._collective.expect(self._original_workers)
+            self._update_collectives()
         known = self.processes.get(f"{register.role} {register.rank}")
         if (
             known
@@ -475,17 +477,19 @@ class Membership:
     def farewell(self, removed: Sequence[Process]) -> list[Action]:
         """Tell everybody which processes are out of the job, and end all calls that need them."""
         if self.policy.outlasts:
-            answers = self._collective.expect(self._original_workers)
+            answers = self._update_collectives()
         else:
             gone = [self.gone[process.role, process.rank] for process in removed if process.role is Role.WORKER]
             answers = [answer for worker in gone for answer in self._collective.depart(worker)]
         roster = self._roster()
         return [Send(process.node, roster) for process in self.live] + self.answers(answers)
 
-    @property
-    def _original_workers(self) -> set[int]:
-        """The live ranks that replace nobody. Only they meet in barriers and agreements."""
-        return {process.rank for process in self.live if process.role is Role.WORKER and not process.incarnation}
+    def _update_collectives(self) -> list[Answer]:
+        workers = [process for process in self.live if process.role is Role.WORKER]
+        original = {worker.rank for worker in workers if not worker.incarnation}
+        replacements = {worker.rank for worker in workers if worker.incarnation and worker.trains}
+        entering = {worker.rank for worker in workers} - original - replacements
+        return self._collective.expect(original, replacements, entering)
 
     def _removal(self, process: Process) -> PeerLostError:
         gone = self.gone[process.role, process.rank]
@@ -503,22 +507,21 @@ class Membership:
 
     # --- together --------------------------------------------------------------------------------------------------
 
-    def call(self, process: Process, message: Barrier | Agree, now: float) -> list[Action]:
-        """Take a worker's part in a call that all workers make. One that took the place of a lost worker is at another
-        place of its program than the others: it does not wait for them, nor they for it."""
-        if process.incarnation:
-            return [Send(process.node, self._collective.check_replacement(message))]
+    def call(self, process: Process, message: Barrier | AllGather, now: float) -> list[Action]:
+        """Take a worker's part in a barrier or an all-gather."""
+        answers = self._update_collectives() if self._replaces else []
         if process.turns is None:  # it joined late, so align its count of barriers with the job's
             process.turns = self._collective.turn - message.turn
         turn = message.turn + process.turns
-        return self.answers(self._collective.call(structs.replace(message, turn=turn), now))
+        answers += self._collective.call(structs.replace(message, turn=turn), now, process.incarnation)
+        return self.answers(answers)
 
     def answers(self, answers: Iterable[Answer]) -> list[Action]:
         answers = list(answers)
         if not answers:
             return []
         nodes = {process.rank: process.node for process in self.live if process.role is Role.WORKER}
-        return [Send(nodes[rank], message) for rank, message in answers if rank in nodes]
+        return [Send(nodes[rank], message, frames) for rank, message, frames in answers if rank in nodes]
 
     # --- inspection ------------------------------------------------------------------------------------------------
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError
+from kvstore.group.mismatch import differences
 from kvstore.optimizer.spec import Optimizer, create_optimizer, spec_from_json, spec_to_json, with_learning_rate
 from kvstore.optimizer.table import is_elementwise, no_own_optimizer
-from kvstore.server.scheduler.differences import differences
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import Updates

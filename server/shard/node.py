@@ -37,6 +37,7 @@ from kvstore.runtime.trace import Timer, Trace
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
+from kvstore.server.shard.mailbox import Mailbox
 from kvstore.server.shard.shard import Shard
 from kvstore.shared_types import Failure, Frame, Role
 
@@ -65,6 +66,7 @@ class ServerStateMachine(MemberStateMachine):
         self.member = member
         self.shard = Shard(config, new_array, timer, run)
         self._config = config
+        self._mailbox = Mailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
         """Messages of workers that heard of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
@@ -101,6 +103,8 @@ class ServerStateMachine(MemberStateMachine):
             case messages.AnnounceSnapshot():
                 passed_on = [Send(worker, message) for worker in self._workers.values() if worker != sender]
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
+            case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
+                return [self._mailbox.receive(sender, message, frames)]
             case SetCompression():
                 policy = policy_from_json(message.params)  # a wrong one is refused here
                 work = self._compile(lambda: warm_up(policy))

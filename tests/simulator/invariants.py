@@ -55,10 +55,10 @@ def _(member: Member) -> None:
 def _(collective: Collective) -> None:
     for gathering in collective._gatherings.values():
         assert gathering.calls, f"{gathering.name} was opened by nobody"
-        if not gathering.settled:
-            assert gathering.calls.keys() <= collective._workers, gathering
+        if gathering.outcome is None:
+            assert gathering.calls.keys() <= collective._awaited(gathering) | collective._entering, gathering
             assert collective._obstacle(gathering) is None, f"{gathering.name} waits for a process that is gone"
-            assert not collective._workers <= gathering.calls.keys(), f"{gathering.name} is complete but not answered"
+            assert collective._awaited(gathering) - gathering.calls.keys(), f"{gathering.name} is not answered"
 
 
 @check.register

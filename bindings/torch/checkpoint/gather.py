@@ -25,7 +25,6 @@ from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.parameters import as_stored
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.launchers.process_group import new_subgroups
-from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
@@ -57,16 +56,10 @@ def gather_states(state: Any, device: torch.device) -> list[Any]:
 
 def gather_through_store(state: Any, store: KVStore) -> list[Any]:
     """As `gather_states`, among the workers of a store. The servers hold one worker's state at a time."""
-    if store.num_workers == 1:
-        return [state]
-    data, states = _serialized(state, store.rank), [state]
-    for sender in range(1, store.num_workers):
-        size = _relay(store, sender, np.array([len(data)]), receives=True)
-        buffer = data if store.rank == sender else np.zeros(int(size[0]), np.uint8)
-        received = _relay(store, sender, buffer, receives=store.rank == 0)
-        if store.rank == 0:
-            states.append(deserialize(received, f"the state of worker {sender}"))
-    return [] if store.rank else states
+    received = store.group.gather_bytes(_serialized(state, store.rank), "the workers' states")
+    if store.rank:
+        return []
+    return [state, *(deserialize(received.pop(rank), f"the state of worker {rank}") for rank in sorted(received))]
 
 
 def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[torch.Tensor] = ()) -> None:
@@ -95,20 +88,6 @@ def _serialized(state: Any, rank: int) -> NDArray:
 
 def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.to("cpu", copy=True, memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
-
-
-def _relay(store: KVStore, sender: int, array: NDArray, receives: bool) -> NDArray:
-    """Overwrite `array` with the sender's on the workers that receive. Transfers extend the barriers' deadlines."""
-    key = f"{BROADCAST}gather"
-    store.sync_initial_values([key], [np.zeros(array.shape, array.dtype)], in_place=True)
-    store.barrier()
-    if store.rank == sender:
-        store.set_value(key, array)
-    store.barrier()
-    if receives:
-        store.pull(key, array)
-    store.sync_initial_values([key], [array[:0]], in_place=True)  # an empty value frees the servers' copy
-    return array
 
 
 @contextmanager

@@ -21,7 +21,6 @@ import msgspec
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.broadcast import broadcast_bytes
 from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
     ExcludedState,
@@ -35,6 +34,8 @@ from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, 
 from kvstore.checkpoint.layouts import OuterFile
 from kvstore.errors import CheckpointError
 from kvstore.shared_types import BROADCAST
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
 
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.layout import Layout
@@ -210,7 +211,15 @@ class CheckpointReader(_Participant):
         if self._worker is None:
             return None
         data = None if self._layout.index else np.frombuffer(msgspec.json.encode(self._metadata), np.uint8).copy()
-        return msgspec.json.decode(broadcast_bytes(self._worker.kvstore, data).tobytes())
+        return msgspec.json.decode(self._broadcast(self._worker.kvstore, data).tobytes())
+
+    def _broadcast(self, store: KVStore, data: NDArray | None) -> NDArray:
+        """Return replica 0's bytes."""
+        received = store.group.broadcast_bytes(data, "a checkpoint")
+        if received is None:
+            reason = f"{self._directory} was not loaded: that needs replica 0, and only workers that began the job"
+            raise CheckpointError(reason, path=str(self._directory))
+        return received
 
     def _read_own_file(self) -> None:
         """Leave `_own` empty in a process that is to get another's state."""
@@ -275,13 +284,13 @@ class CheckpointReader(_Participant):
                 self._own.registered = self._read_file(self._first_name).registered
                 self._own.registered.pop(EXCLUDED, None)
         for name in (PROGRESS, *self._objects):
-            self._own.registered[name] = broadcast_bytes(self._worker.kvstore, self._own.registered.get(name))
+            self._own.registered[name] = self._broadcast(self._worker.kvstore, self._own.registered.get(name))
 
     def _restore_object(self, name: str) -> None:
         """Load this process's state, or the leader's if it has none."""
         state = self._own.registered.pop(name, None)
         if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
-            leader_state = self._replica.broadcast_bytes(state)
+            leader_state = self._replica.leader_bytes(state)
             state = leader_state if state is None else state
         assert state is not None, "`_validate` has counted the worker's entries"
         source = f"{name!r} in {self._directory / self._own_name}"

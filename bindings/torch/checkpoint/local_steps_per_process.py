@@ -57,12 +57,12 @@ class PerProcess:
             log.warning("the checkpoint will lack the state of %s: %s", type(self._stateful).__name__, error)
             self._states = []
         else:
-            self._states = self._replica.all_gather(self._states[0])
+            self._states = self._replica.all_gather_bytes(self._states[0])
 
     def distribute(self) -> None:
         """Give every process its part of the state that the leader has loaded, if any. All of them call it."""
         for position in range(self._replica.leader_value(len(self._states))):
-            data = self._replica.broadcast_bytes(None if self._replica.position else self._states[position])
+            data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
             if position == self._replica.position:
                 deserialize_into(self._stateful, data, _SOURCE)
 
@@ -109,6 +109,6 @@ def distribute(wrapped_objects: Iterable[Any], replica: Replica, parameters: Par
         elif isinstance(wrapped, torch.nn.Module):
             replica.broadcast(t for t in (*wrapped.parameters(), *wrapped.buffers()) if id(t) not in excluded)
         else:
-            data = replica.broadcast_bytes(None if replica.position else serialize(wrapped))
+            data = replica.leader_bytes(None if replica.position else serialize(wrapped))
             if replica.position:
                 deserialize_into(wrapped, data, _SOURCE)

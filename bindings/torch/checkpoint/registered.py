@@ -9,7 +9,6 @@ from functools import cached_property, partial
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.broadcast import broadcast_bytes
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
 from kvstore.bindings.torch.parameters import (
     Parameters,
@@ -81,7 +80,7 @@ class RegisteredState:
         self._entries.append(entry)
         data = self._checkpoints.register(name, entry)
         if replicated and (store.joined_at or self._checkpoints.resuming):
-            data = broadcast_bytes(store, data)
+            data = store.group.broadcast_bytes(data, "registered state")
         if data is not None:
             source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
             restore(data, f"the entry for {label} in {source}")

@@ -124,7 +124,7 @@ class LocalSteps:
         self._parameters, ddps = parameters_of(model, exclude)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         check_left_alone(self._parameters, ddps)
-        layout.replica.check_equal(settings | {"sync_frozen": sync_frozen})
+        layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
         if balance and layout.sharded:
             raise refused("balance", balance, "False for a sharded model, whose shards must take the same steps")
         if round_deadline is not None and layout.sharded:

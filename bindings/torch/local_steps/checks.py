@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.edits import FrozenEdits
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
-from kvstore.bindings.torch.replicas import reconcile
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.runtime.thread import AtExit
 from kvstore.store import KVStore
@@ -97,7 +97,7 @@ class FrozenEditCheck:
         """The interval in which the pending edit was detected."""
 
     def before_round(self, interval: int) -> None:
-        if self._pending or self._store.replaces:
+        if self._pending:
             return
         self._pending, self._interval = list(self._edits.changed(self._frozen)), interval
         if self._pending:
@@ -108,7 +108,7 @@ class FrozenEditCheck:
         if not self._pending or self._interval >= completed_intervals:
             return []
         notices = self._board.read()
-        workers = self._board.original_workers(notices)
+        workers = self._store.workers
         others = [rank for rank in workers if notices[rank].frozen_edit != self._edit_id()]
         edited, self._pending = self._pending, []
         if others:
@@ -117,8 +117,6 @@ class FrozenEditCheck:
                 "change the same ones: make the change on every rank, or pass those of one rank in `exclude`",
                 key=edited[0], rank=self._store.rank,
             )  # fmt: skip
-        if 0 not in workers:  # only rank 0 can broadcast; `finish` equalizes them
-            return []
         tensors = {name: self._frozen[name] for name in edited if name in self._frozen}
         reconcile_frozen(self._store, tensors)
         self.accept(tensors)
@@ -136,6 +134,6 @@ class FrozenEditCheck:
 
 def reconcile_frozen(store: KVStore, tensors: Mapping[str, Tensor]) -> None:
     """Give all workers rank 0's values, and warn if they differed. All call it with the same names."""
-    if reconcile(store, tensors) and store.rank == 0:
+    if equalize_workers(store, tensors, "edited frozen parameters", unknown_to_joiners=tensors) and store.rank == 0:
         text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
         log.warning(text, next(iter(tensors)))

@@ -29,11 +29,11 @@ from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.parameters import Parameters, refused
 from kvstore.bindings.torch.sharding import check_averaging
 from kvstore.bindings.torch.store import Store, open_store
-from kvstore.checkpoint.consensus import run_on_all_ranks
 from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
+from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.guard import GUEST_MARK
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
@@ -50,7 +50,7 @@ def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
     """Divide ranks into replicas, given the machine of each. Raises ParameterError."""
     ranks = list(range(len(nodes)))
     if replica_size is None and len(set(nodes)) > 1:
-        return [[rank for rank in ranks if nodes[rank] == node] for node in dict.fromkeys(nodes)]
+        return ranks_by_host(dict(enumerate(nodes)))
     size = replica_size or 1
     if len(nodes) % size or (size == len(nodes) > 1):
         raise refused("replica_size", size, f"a divisor of the {len(nodes)} processes that leaves two replicas or more")
@@ -135,8 +135,10 @@ class Layout:
 
     def run_on_all_replicas(self, action: Callable[[], None], topic: str, context: str) -> None:
         """Call `action` in every process. If it fails in one, the others raise CheckpointError, with `context`."""
-        workers = [] if self.store is None else [self.store.checkpoints.agreement(topic, context)]
-        run_on_all_ranks(action, *self.replica.exchanges, *workers, *self.replica.exchanges)
+        workers = SingleProcessGroup() if self.store is None else self.store.group
+        # An error spreads from a follower to its leader, to the other leaders, and to their followers.
+        within_replica = partial(self.replica.run_on_all_ranks, action)
+        self.replica.run_on_all_ranks(partial(workers.run_on_all_ranks, within_replica, topic, context))
 
     def narrow_new_wrappers(self, parameters: Parameters) -> bool:
         """Narrow each DDP that has wrapped the model since the last call, and return whether there is one.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -13,8 +13,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
-from kvstore.checkpoint.consensus import all_gather_exchange, run_on_all_ranks
-from kvstore.errors import ConfigError, MismatchError
+from kvstore.errors import ConfigError
+from kvstore.group.group import Gathered, Group
 from kvstore.launchers.process_group import new_subgroups
 from kvstore.values.dtypes import NDArray
 
@@ -26,8 +26,8 @@ reports it at once. NCCL's watchdog would end the wait for a slow link after ten
 BARRIER_WARNING_SECONDS = 60.0
 
 
-class Replica:
-    """This process's replica. `position` is its place in it; the leader has 0."""
+class Replica(Group):
+    """This process's replica. `rank` is that in the default process group. `position` counts from 0, the leader."""
 
     def __init__(self, replicas: Sequence[Sequence[int]] = (), device_group: Any = None) -> None:
         """`replicas`: the ranks of all replicas, the same in every process. `device_group`: for tensors on a GPU."""
@@ -39,22 +39,33 @@ class Replica:
             self.position = self._ranks.index(dist.get_rank())
             self._group = new_subgroups(replicas, LEADER_TIMEOUT, "gloo")
         self.size = len(self._ranks)
-        self.exchanges = [all_gather_exchange(self.all_gather)] if self.size > 1 else []
-        """The arguments with which `run_on_all_ranks` spans this replica."""
+        self.rank = self._ranks[self.position]
 
-    def run_on_all_ranks(self, action: Callable[[], Any]) -> list[Any]:
-        """Call `action` in every process, and return the results, which must fit JSON. If one fails, all raise."""
-        return run_on_all_ranks(action, *self.exchanges)
+    def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        parts = self.all_gather_bytes(np.frombuffer(text, np.uint8))
+        return Gathered({rank: part.tobytes() for rank, part in zip(self._ranks, parts, strict=True)})
 
-    def check_equal(self, settings: Mapping[str, object]) -> None:
-        """Raise MismatchError unless all processes pass the same settings. The store compares only the leaders'."""
-        given = self.run_on_all_ranks(lambda: {name: _as_text(value) for name, value in settings.items()})
-        for name in settings:
-            if any(other[name] != given[0][name] for other in given):
-                values = "; ".join(
-                    f"rank {rank}: {name}={own[name]}" for rank, own in zip(self._ranks, given, strict=True)
-                )
-                raise MismatchError(f"the processes of one replica differ in a setting of LocalSteps: {values}")
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        """Links within a replica are fast, so each sender simply broadcasts."""
+        received: dict[int, NDArray] = {}
+        if not receivers:
+            return received
+        for sender, size in sizes.items():
+            buffer = np.empty(size, np.uint8)
+            if data is not None and sender == self.rank:
+                buffer[:] = data
+            if size:
+                dist.broadcast(torch.from_numpy(buffer), sender, self._group)
+            if self.rank in receivers:
+                received[sender] = buffer
+        return received
+
+    def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
+        """These are the user's arguments before validation, which need not fit JSON. So their texts are compared."""
+        texts = {name: _as_text(value) for name, value in settings.items()}
+        super().check_settings(f"{owner} within one replica", texts)
 
     def leader_value(self, value: Any) -> Any:
         """Return the leader's `value`, which must fit JSON."""
@@ -75,8 +86,8 @@ class Replica:
         if any(other != call for other in calls):
             raise ConfigError(f"the other processes of replica {list(self._ranks)} made another call: {remedy}")
 
-    def all_gather(self, data: NDArray) -> list[NDArray]:
-        """Return the bytes of every process."""
+    def all_gather_bytes(self, data: NDArray) -> list[NDArray]:
+        """Return the bytes of every process, of any size, by position."""
         if self.size == 1:
             return [data]
         sizes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in self._ranks]
@@ -101,13 +112,10 @@ class Replica:
                 if dense is not stored:
                     stored.copy_(dense)
 
-    def broadcast_bytes(self, data: NDArray | None) -> NDArray:
-        """Return the leader's bytes."""
-        tensor = torch.empty(0, dtype=torch.uint8, device="cpu")
-        if data is not None and self.position == 0:
-            tensor = torch.from_numpy(data)
-        self.broadcast([tensor])
-        return np.asarray(tensor.numpy())
+    def leader_bytes(self, data: NDArray | None) -> NDArray:
+        """Return the leader's bytes, which are empty if it passes None."""
+        received = self.broadcast_bytes(data, "the leader's state")
+        return np.empty(0, np.uint8) if received is None else received
 
     def average(self, tensors: Iterable[torch.Tensor]) -> None:
         """Give all processes the mean of their values, in place."""

@@ -16,7 +16,6 @@ import msgspec
 import numpy as np
 
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
-from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.edits import Edits
 from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck, reconcile_frozen
@@ -26,7 +25,6 @@ from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
 from kvstore.local_steps.sampling.rider import SampleRider
@@ -98,9 +96,7 @@ class Worker:
         board = NoticeBoard(store)  # also holds all workers until the slowest has received the model
         self._checkpoint_check = CheckpointCheck(store, board)
         self._frozen_check = FrozenEditCheck(store, board, parameters.frozen, detect_edits)
-        self._final_state: FinalState | None = None
-        if isinstance(store, DistStore) and store.num_workers > 1:
-            self._final_state = FinalState(store, board, parameters)
+        self._final_state = FinalState(store, parameters)
 
         if (progress := self._registered_state.add_to_save(PROGRESS, self.progress)) is not None:
             self._restore_progress(progress)
@@ -288,12 +284,9 @@ class Worker:
         self._excluded_state.round_ended()
 
     def _equalize(self) -> list[str]:
-        if self._final_state is None:
-            frozen = [name for name in shared_buffers(self._parameters) if name in self._parameters.frozen]
-        else:
-            frozen = self._final_state.equalize()
-            self._frozen_check.accept(self._parameters.frozen)
-            self.detect_external_updates()  # this worker may have received weights that rank 0 had loaded
+        frozen = self._final_state.equalize()
+        self._frozen_check.accept(self._parameters.frozen)
+        self.detect_external_updates()  # this worker may have received weights that rank 0 had loaded
         return [*self._parameters.tensors, *frozen]
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:

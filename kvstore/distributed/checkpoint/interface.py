@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from kvstore.checkpoint.consensus import Exchange, agreement_exchange
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
@@ -53,6 +52,7 @@ class DistCheckpoints(Checkpoints):
         super().__init__()
         self._config, self._member, self._locked = config, machine.member, locked
         self._calls, self._settings, self._keys = calls, settings, keys
+        self._group = settings.group
         self.periodic = bool(config.snapshot_dir)
         self.round_offset = 0
         """The rounds of the training before this job."""
@@ -91,13 +91,6 @@ class DistCheckpoints(Checkpoints):
         if self.resumption is not None and is_missed:
             self.resumption.restorer.warn_of_own_file()
         return state
-
-    def agreement(self, topic: str, context: str) -> Exchange:
-        def agree(text: str) -> None:
-            with self._locked():
-                self._settings.agree(topic, text)
-
-        return agreement_exchange(agree, context)
 
     def save_servers(self, path: Path) -> Checkpoint:
         with self._locked():

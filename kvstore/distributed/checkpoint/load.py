@@ -10,7 +10,6 @@ import os
 from contextlib import ExitStack
 from functools import cached_property
 
-from kvstore.checkpoint.consensus import run_on_all_ranks
 from kvstore.checkpoint.format import USER_STATE, Checkpoint, read_header
 from kvstore.checkpoint.layouts import SavedFile, find_checkpoint
 from kvstore.checkpoint.state import load_state, own_optimizers
@@ -21,7 +20,7 @@ from kvstore.distributed.checkpoint.worker_state import WORKERS, WorkerState, ha
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.state import own_optimizer
-from kvstore.errors import CheckpointError
+from kvstore.errors import CheckpointError, MismatchError
 from kvstore.optimizer.spec import OptimizerSpec, create_optimizer
 from kvstore.shared_types import Key
 from kvstore.values.progress import check_user_state
@@ -56,12 +55,17 @@ class Loader:
         worker, name = self._worker, os.fspath(self._path)
         unchanged = f"{name} was not loaded, and nothing was changed"
         partial = f"{name}: the servers may now hold a partially loaded state; call load or broadcast again"
-        run_on_all_ranks(self._read, worker.agreement("load", unchanged))
+        group = worker.settings.group
+        group.run_on_all_ranks(self._read, "load", unchanged)
+        try:
+            group.check_equal(self._identity(), "load")
+        except MismatchError as error:
+            raise CheckpointError(f"{unchanged}: {error}") from error
         if self._values:
             with ExitStack() as stack:
                 restoring = worker.registry.restoring(self._header, str(self._restorer.source))
-                run_on_all_ranks(lambda: stack.enter_context(restoring), worker.agreement("state loaded", unchanged))
-        run_on_all_ranks(self._write_servers, worker.agreement("loaded", partial))
+                group.run_on_all_ranks(lambda: stack.enter_context(restoring), "state loaded", unchanged)
+        group.run_on_all_ranks(self._write_servers, "loaded", partial)
         for key, encoder in self._encoders.items():
             worker.keys[key].encoder = encoder
         if self._values and worker.leads:
@@ -70,8 +74,8 @@ class Loader:
         worker.settings.with_own_optimizer.update(filter(self._header.has_own_optimizer, self._header.tables))
         return self._header
 
-    def _read(self) -> str:
-        """Read and validate. Return what identifies the checkpoint, so that the ranks can compare it."""
+    def _read(self) -> None:
+        """Read and validate."""
         source = self._restorer.source
         if self._worker.leads:
             self._read_servers()
@@ -80,7 +84,12 @@ class Loader:
         if self._values:
             check_user_state(header.extra.get(USER_STATE, {}))
             self._read_own()
-        return f"the file with digest {header.digest}" if header.digest else f"round {source.round}"
+
+    def _identity(self) -> str:
+        """Return what identifies the checkpoint, so that the ranks can compare it."""
+        if self._header.digest:
+            return f"the file with digest {self._header.digest}"
+        return f"round {self._restorer.source.round}"
 
     def _read_servers(self) -> None:
         keys, source = self._worker.keys.values(), self._restorer.source

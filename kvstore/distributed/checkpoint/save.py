@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from kvstore.checkpoint.consensus import agreement_exchange, run_on_all_ranks
 from kvstore.checkpoint.format import (
     USER_STATE,
     Checkpoint,
@@ -87,16 +86,23 @@ class Saver:
         self._step("save", f"{path} was not saved", write)
 
     def _step(self, topic: str, context: str, action: Callable[[], None]) -> None:
-        def agree(text: str) -> None:
-            try:
-                self._worker.settings.agree(topic, text)
-            except (PeerLostError, PeerLeftError):
-                self._alone = True
+        if self._alone:
+            if self._worker.leads:
+                action()
+            return
+        has_run = False
 
-        if not self._alone:
-            run_on_all_ranks(action, agreement_exchange(agree, context))
-        elif self._worker.leads:
+        def run() -> None:
+            nonlocal has_run
             action()
+            has_run = True
+
+        try:
+            self._worker.settings.group.run_on_all_ranks(run, topic, context)
+        except (PeerLostError, PeerLeftError):
+            if not has_run:  # the action itself needed the lost process
+                raise
+            self._alone = True
 
     def _stage_shared(self, saved: SavedFile, user_state: UserState) -> None:
         worker = self._worker

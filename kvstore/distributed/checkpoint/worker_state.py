@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from kvstore.checkpoint.consensus import Exchange, agreement_exchange
 from kvstore.checkpoint.registry import Registry
 from kvstore.compression.registry import codec_named
 from kvstore.distributed.calls import Calls
@@ -40,9 +39,6 @@ class WorkerState:
     @property
     def all_live(self) -> bool:
         return len(self.live) == self.num_workers
-
-    def agreement(self, topic: str, context: str) -> Exchange:
-        return agreement_exchange(lambda text: self.settings.agree(topic, text), context)
 
     def rounds(self) -> dict[Key, int]:
         return {key.key: key.rounds_in_all for key in self.keys.values()}

@@ -58,16 +58,17 @@ from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.network.messages import (
     Ack,
     Again,
+    AllGathered,
     Declared,
     Failed,
     Message,
+    Piece,
     Progress,
     State,
     Status,
     ValueEntry,
     Values,
 )
-from kvstore.network.messages.broadcast import Compared
 from kvstore.network.messages.rows import ROWS
 from kvstore.runtime.peer_wait import Stall
 from kvstore.runtime.state_machine import SCHEDULER, Action, server_address
@@ -141,7 +142,7 @@ class Session:
             case Ack(sequences=sequences):
                 for sequence in sequences:
                     self._receive_answer(lane, sequence, (message, ()), now)
-            case Compared() | Declared() | State() | Status():
+            case AllGathered() | Piece() | Declared() | State() | Status():
                 self._receive_answer(lane, message.sequence, (message, frames), now)
             case Progress():
                 lane.notified_at, self._has_progress = now, True

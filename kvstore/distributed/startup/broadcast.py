@@ -1,9 +1,9 @@
 """`broadcast` without sending what the receiver already has, such as the weights of a pretrained model.
 
-1. Every rank computes a digest of each chunk of its own values, and the scheduler compares them key by key.
+1. Every rank computes a digest of each chunk of its own values, and the ranks compare them key by key.
 2. A key that is equal on all ranks, and that the servers do not need, is not sent: servers get zeros in its place.
 3. Otherwise each server needs its chunks. If a worker on the server's machine has rank 0's value and rank 0 is
-   elsewhere, that worker supplies them, and rank 0's assignment names them by digest. Rank 0 sends the rest.
+   on another machine, that worker supplies them, and rank 0's assignment names them by digest. Rank 0 sends the rest.
 4. Each rank pulls with the digests of its own chunks, and the servers send only those that differ.
 """
 
@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 from msgspec import structs
@@ -25,11 +26,12 @@ from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.key import Destination, DistKey, Receiver, avoid_overlap, listed
 from kvstore.distributed.operation import Request
 from kvstore.distributed.rows.parts import destination_of
-from kvstore.distributed.settings import JobSettings
 from kvstore.errors import KVStoreError, ProtocolError
+from kvstore.group.group import Gathered, Group, ranks_like_root
+from kvstore.group.mismatch import abridged, mismatch_error
 from kvstore.network.addresses import is_on_this_machine
 from kvstore.network.messages import ChunkEntry, ValueEntry
-from kvstore.network.messages.broadcast import Compared, HeldEntry, Supply, SupplyEntry
+from kvstore.network.messages.broadcast import Supply, SupplyEntry
 from kvstore.network.wire import batched, frame_bytes
 from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import MAX_ENTRIES, Frame, Key
@@ -60,13 +62,27 @@ class Comparison:
         }
 
 
+class _Holdings(msgspec.Struct, array_like=True):
+    """One rank's view of a batch of keys.
+
+    `names` describes all keys of the broadcast. `needed` and `first` have an entry for each digest: whether the servers
+    must get the value, and the server of its first chunk. `beside` lists the servers on the rank's machine.
+    """
+
+    names: str
+    digests: list[str]
+    needed: list[bool]
+    first: list[int]
+    beside: list[int]
+
+
 class Comparer:
     """One rank's part in the steps of the module's text."""
 
-    def __init__(self, calls: Calls, settings: JobSettings, config: Config, servers: Sequence[str]) -> None:
+    def __init__(self, calls: Calls, group: Group, config: Config, servers: Sequence[str]) -> None:
         """`servers`: their endpoints, by rank."""
         self._calls = calls
-        self._settings = settings
+        self._group = group
         self._message_bytes = config.message_bytes
         self._beside = [server for server, endpoint in enumerate(servers) if is_on_this_machine(endpoint)]
 
@@ -77,20 +93,23 @@ class Comparer:
         """
         keys = sorted(values, key=lambda key: repr(key.key))
         names_and_types = [{"row-sparse": key.key} if key.template.row_sparse else key.key for key in keys]
+        names = abridged(json.dumps(names_and_types))
         keys = [key for key in keys if not key.template.row_sparse]  # rows are sent without comparing them
         found = Comparison({key: _digests(key, values[key]) for key in keys})
         for start in range(0, max(len(keys), 1), MAX_ENTRIES):
             batch = keys[start : start + MAX_ENTRIES]
-            held = [HeldEntry(combined(found.digests[key]), key in needed, key.first) for key in batch]
-            names = "" if start else json.dumps(names_and_types)
-            answer = self._settings.agree("broadcast", names, held, self._beside)
-            if isinstance(answer, Compared):  # else rank 0 is gone, or this worker replaces a lost one
-                for key, entry in zip(batch, answer.entries, strict=True):
-                    key.first = entry.first
-                    if entry.shared:
-                        found.shared.add(key)
-                    elif entry.suppliers:
-                        found.suppliers[key] = dict(entry.suppliers)
+            own = _Holdings(
+                names=names,
+                digests=[combined(found.digests[key]) for key in batch],
+                needed=[key in needed for key in batch],
+                first=[key.first for key in batch],
+                beside=self._beside,
+            )
+            holdings = self._group.all_gather(own, "broadcast", _Holdings)
+            if any(other.names != names for other in holdings.values()):
+                raise mismatch_error("broadcast", {rank: other.names for rank, other in holdings.items()})
+            if 0 in holdings:  # otherwise rank 0 is gone, or this worker has joined later and pulls the job's values
+                _plan(batch, holdings, found)
         return found
 
     def supply(self, values: Mapping[DistKey, Any], comparison: Comparison, rank: int) -> None:
@@ -113,7 +132,7 @@ class Comparer:
         )
         with contextlib.suppress(KVStoreError):  # rank 0 sends what the servers lack, and reports a lost server
             self._calls.run_in_waves(f"value of {listed(mine)}", requests)
-        self._settings.agree("supplied values", "")
+        self._group.all_gather(None, "supplied values")
 
     def receive(
         self,
@@ -133,6 +152,24 @@ class Comparer:
         with self._calls.showing("receiving values", sum(key.nbytes for key in keys)):
             self._calls.wait(rounds.pull(destinations, priority, lambda: None, own))
         return destinations
+
+
+def _plan(keys: Sequence[DistKey], holdings: Gathered[_Holdings], comparison: Comparison) -> None:
+    """Note in `comparison` which of these keys all ranks share, and which rank supplies each server with the others."""
+    holders = ranks_like_root(Gathered({rank: held.digests for rank, held in holdings.items()}))
+    for index, key in enumerate(keys):
+        key.first = holdings[0].first[index]
+        is_needed = any(held.needed[index] for held in holdings.values())
+        if len(holders[index]) == len(holdings) and not is_needed:
+            comparison.shared.add(key)
+            continue
+        lowest_holder: dict[int, int] = {}
+        for rank in holders[index]:
+            for server in holdings[rank].beside:
+                lowest_holder.setdefault(server, rank)
+        suppliers = {server: rank for server, rank in lowest_holder.items() if rank != 0}
+        if suppliers:
+            comparison.suppliers[key] = suppliers
 
 
 class OwnValue(Receiver):

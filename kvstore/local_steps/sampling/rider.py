@@ -7,7 +7,6 @@ from typing import Literal
 
 import msgspec
 
-from kvstore.agreement import agree_on_settings
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.riders import Rider
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
@@ -37,7 +36,7 @@ class SampleRider(Rider):
 
     def __init__(self, kv: KVStore, size: int, seed: int, share_in_flight: float) -> None:
         """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`."""
-        agree_on_settings(kv, "ElasticSampler", {"len(dataset)": size, "seed": seed})
+        kv.group.check_settings("ElasticSampler", {"len(dataset)": size, "seed": seed})
         if kv.num_workers > MAX_WORKERS:
             raise wrong_parameter("ElasticSampler", "num_workers", kv.num_workers, f"at most {MAX_WORKERS} replicas")
         if size < 2 * kv.num_workers:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from kvstore.network.messages.broadcast import Compared, Supply
-from kvstore.network.messages.collectives import Agree, Barrier
+from kvstore.network.messages.broadcast import Supply
+from kvstore.network.messages.collectives import AllGather, AllGathered, Barrier, DropParcel, GetPiece, Piece, PutPiece
 from kvstore.network.messages.data import (
     AnnounceSnapshot,
     Assign,
@@ -53,18 +53,20 @@ from kvstore.network.messages.replies import Ack, Again, AskStatus, Failed, Proc
 from kvstore.network.messages.rows import ReadRows, WriteRows
 
 __all__ = [
-    "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "Agree", "AnnounceSnapshot", "AskStatus", "Assign",
-    "AssignEntry", "Attend", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry", "Exited",
-    "Failed", "Gone", "KeyEntry", "Leave", "Message", "Orders", "Probe", "ProcessStatus", "Progress", "Pull", "Push",
-    "PushEntry", "ReadState", "Register", "Roster", "SetCompression", "SetLearningRate", "SetOptimizer", "Start",
-    "State", "Status", "TakeSnapshot", "ValueEntry", "Values", "Waiting", "WriteState",
+    "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
+    "Assign", "AssignEntry", "Attend", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
+    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "KeyEntry", "Leave", "Message", "Orders", "Piece", "Probe",
+    "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Roster",
+    "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
+    "Values", "Waiting", "WriteState",
 ]  # fmt: skip
 
 PROTOCOL_VERSION = 11
 
 Message: TypeAlias = (
-    Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Barrier | Agree
-    | Progress | Compared | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
+    Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Progress
+    | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
+    | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
     | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip

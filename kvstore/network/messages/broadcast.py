@@ -2,30 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.shared_types import Count, Entry, Key, Rank, Tagged, WorkerRequest
-
-
-class HeldEntry(Entry, frozen=True):
-    """The digest of a worker's own value of a key. `needed`: servers must get the value. `first`: as in `KeyEntry`."""
-
-    digest: str
-    needed: bool
-    first: Rank
-
-
-class ComparedEntry(Entry, frozen=True):
-    """`shared`: the key need not be sent. `suppliers`: pairs of a server and the rank that sends it `Supply`."""
-
-    first: Rank
-    shared: bool = False
-    suppliers: list[tuple[Rank, Rank]] = []
-
-
-class Compared(Tagged, frozen=True, kw_only=True, tag="compared"):
-    """The answer to `Agree`, with an entry for each of its `held`."""
-
-    sequence: Count
-    entries: list[ComparedEntry]
+from kvstore.shared_types import Count, Entry, Key, WorkerRequest
 
 
 class SupplyEntry(Entry, frozen=True):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+from msgspec import field
+
 from kvstore.network.messages.gossip import Peer
 from kvstore.network.report import Report
 from kvstore.shared_types import (
@@ -52,7 +54,7 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     settings: str = ""
     job: str = ""
     round: Count = 0
-    incarnation: Count = 0
+    incarnation: Count = field(default=0, name="life")  # gossip journals store this message
     trains: bool = False
     vacant: list[Gone] = []
 

@@ -111,7 +111,7 @@ def test_numbers_out_of_range_are_refused(message: Message) -> None:
         WIRE.decode(WIRE.encode(message))
 
 
-TIMED = ["Barrier", "Agree", "Pull", "Assign", "Declare", "SetOptimizer", "ReadState", "Round", "Finish"]
+TIMED = ["Barrier", "AllGather", "Pull", "Assign", "Declare", "SetOptimizer", "ReadState", "Round", "Finish"]
 
 
 @pytest.mark.parametrize("name", TIMED)

@@ -1,11 +1,11 @@
-"""Barriers and agreements: one outcome for all, whatever the order of calls, repeats and departures."""
+"""Barriers and all-gathers: one outcome for all, whatever the order of calls, repeats and departures."""
 
 from __future__ import annotations
 
 import pytest
 
 from kvstore.errors import ProtocolError
-from kvstore.network.messages import Ack, Agree, Barrier, Failed, Gone
+from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
 from kvstore.server.scheduler.collective import Answer, Collective
 from kvstore.shared_types import Role
 from tests.simulator.invariants import check
@@ -18,17 +18,23 @@ def barrier(rank: int, turn: int = 0, *, sequence: int | None = None, timeout: f
     return Barrier(sequence=10 * turn + rank if sequence is None else sequence, rank=rank, turn=turn, timeout=timeout)
 
 
-def agree(rank: int, value: str, turn: int = 0, topic: str = "compression") -> Agree:
-    return Agree(sequence=10 * turn + rank, rank=rank, topic=topic, turn=turn, value=value, timeout=60.0)
+def gather(rank, value, turn=0, topic="compression", round=None, sequence=None):
+    sequence = 10 * turn + rank if sequence is None else sequence
+    return AllGather(sequence=sequence, rank=rank, topic=topic, turn=turn, round=round, value=value, timeout=60.0)
+
+
+def values_of(answer):
+    assert isinstance(answer.message, AllGathered)
+    return [(rank, answer.frames[index].decode()) for rank, index in answer.message.ranks]
 
 
 def acks(*ranks: int) -> list[Answer]:
-    return [(rank, Ack(sequences=[rank])) for rank in ranks]
+    return [Answer(rank, Ack(sequences=[rank])) for rank in ranks]
 
 
 def failures(answers: list[Answer]) -> list[tuple[int, str]]:
     found = []
-    for rank, message in answers:
+    for rank, message, _ in answers:
         assert isinstance(message, Failed)
         found.append((rank, message.failure.error))
     return found
@@ -53,7 +59,7 @@ def test_turns_do_not_mix() -> None:
     collective = Collective(3)
     collective.call(barrier(0, 0), 0.0)
     assert collective.call(barrier(1, 1), 0.0) == []
-    assert collective.call(agree(1, "x"), 0.0) == []
+    assert collective.call(gather(1, "x"), 0.0) == []
     assert collective.call(barrier(1, 0), 0.0) == []
     assert collective.call(barrier(2, 0), 0.0) == acks(0, 1, 2)
     check(collective)
@@ -88,7 +94,7 @@ def test_timeout_names_who_has_not_called_and_late_callers_get_the_same() -> Non
 def test_gone_worker_ends_waits_of_now_and_later(gone: Gone, kind: str) -> None:
     collective = Collective(3)
     collective.call(barrier(0), 0.0)
-    collective.call(agree(1, "x"), 0.0)
+    collective.call(gather(1, "x"), 0.0)
     answers = collective.depart(gone)
     assert failures(answers) == [(0, kind), (1, kind)]
     failed = answers[0][1]
@@ -117,7 +123,7 @@ def test_worker_that_called_before_it_left_counts_but_not_one_that_died() -> Non
         answers = collective.depart(gone)
         if not answers:
             answers = collective.call(barrier(1), 0.0)
-        assert [type(message).__name__ for _, message in answers] == expected
+        assert [type(message).__name__ for _, message, _ in answers] == expected
         check(collective)
 
 
@@ -130,26 +136,22 @@ def test_settled_call_stays_settled() -> None:
     assert collective.call(barrier(1), 59.0) == acks(1)
 
 
-def test_agreement() -> None:
+def test_all_gather_gives_every_rank_all_values_and_sends_equal_ones_once() -> None:
     collective = Collective(3)
-    assert collective.call(agree(0, "a"), 0.0) == []
-    assert collective.call(agree(1, "a"), 0.0) == []
-    assert collective.call(agree(2, "a"), 0.0) == acks(0, 1, 2)
-    for rank, value in ((1, "2bit, threshold 1.0"), (0, "2bit, threshold 0.5"), (2, "2bit, threshold 0.5")):
-        answers = collective.call(agree(rank, value, turn=1), 1.0)
-    assert failures(answers) == [(rank, "MismatchError") for rank in range(3)]
-    assert text_of(answers[0]).splitlines() == [
-        "agreement on compression (call 1) failed: every rank must pass the same value",
-        "  ranks 0, 2: 2bit, threshold 0.5",
-        "  rank 1: 2bit, threshold 1.0",
-    ]
+    assert collective.call(gather(1, "b"), 0.0) == []
+    assert collective.call(gather(2, "a"), 0.0) == []
+    answers = collective.call(gather(0, "a"), 0.0)
+    assert [answer.rank for answer in answers] == [0, 1, 2]
+    for answer in answers:
+        assert values_of(answer) == [(0, "a"), (1, "b"), (2, "a")]
+        assert answer.frames == [b"a", b"b"] and not answer.message.is_late
 
 
 def test_workers_in_different_calls_are_told_at_once() -> None:
     collective = Collective(3)
-    assert collective.call(agree(0, "2bit", turn=2), 0.0) == []
+    assert collective.call(gather(0, "2bit", turn=2), 0.0) == []
     assert collective.call(barrier(1, turn=7), 0.0) == []
-    answers = collective.call(agree(2, "w", topic="broadcast"), 0.0)
+    answers = collective.call(gather(2, "w", topic="broadcast"), 0.0)
     assert sorted(failures(answers)) == [(rank, "MismatchError") for rank in range(3)]
     assert {text_of(answer) for answer in answers} == {
         "deadlock: the workers are waiting for each other in different calls: worker 0 in "
@@ -166,16 +168,10 @@ def test_a_late_copy_of_a_finished_call_is_nobody_waiting() -> None:
     collective.tick(100.0)  # forgotten
     assert collective.call(barrier(0, turn=1), 101.0) == []
     assert collective.call(barrier(1, turn=2), 102.0) == []  # worker 0 is still computing
-    assert collective.call(barrier(0, turn=2), 103.0) == [(0, Ack(sequences=[20])), (1, Ack(sequences=[21]))]
-
-
-def test_disagreement_of_many_fits_a_message() -> None:
-    collective = Collective(500)
-    for rank in range(500):
-        answers = collective.call(agree(rank, f"{rank}" * 1000), 0.0)
-    assert len(answers) == 500
-    assert len(text_of(answers[0])) < 4000
-    assert "and 492 other values" in text_of(answers[0])
+    assert collective.call(barrier(0, turn=2), 103.0) == [
+        Answer(0, Ack(sequences=[20])),
+        Answer(1, Ack(sequences=[21])),
+    ]
 
 
 def test_nothing_is_kept_for_ever() -> None:
@@ -189,15 +185,15 @@ def test_nothing_is_kept_for_ever() -> None:
     assert not collective._gatherings
 
 
-# --- jobs that outlast their workers ----------------------------------------------------------------------------------
+# --- jobs that tolerate lost workers ----------------------------------------------------------------------------------
 
 
 def test_complete_when_all_that_can_have_called() -> None:
     collective = Collective(3)
     collective.call(barrier(0, sequence=5), 0.0)
     collective.call(barrier(2, sequence=7), 2.0)
-    assert collective.expect({0, 2}) == [(0, Ack(sequences=[5])), (2, Ack(sequences=[7]))], "1 was lost"
-    assert collective.call(barrier(0, sequence=5), 4.0) == [(0, Ack(sequences=[5]))], "its answer was lost"
+    assert collective.expect({0, 2}) == [Answer(0, Ack(sequences=[5])), Answer(2, Ack(sequences=[7]))], "1 was lost"
+    assert collective.call(barrier(0, sequence=5), 4.0) == [Answer(0, Ack(sequences=[5]))], "its answer was lost"
     assert collective.call(barrier(0, 1, sequence=6), 4.0) == [], "the next barrier"
     assert collective.expect({0, 2}) == []
     check(collective)
@@ -226,7 +222,7 @@ def test_turn_is_that_of_the_barrier_in_which_workers_wait() -> None:
     assert collective.turn == 2
 
 
-def test_newcomers_do_not_keep_old_calls() -> None:
+def test_joiners_do_not_keep_old_calls() -> None:
     collective = Collective(2)
     for turn in (1, 2, 3):
         collective.call(barrier(0, turn), 0.0)
@@ -234,3 +230,50 @@ def test_newcomers_do_not_keep_old_calls() -> None:
     collective.expect({0, 1, 2})
     collective.tick(100.0)
     assert not collective._gatherings
+
+
+def test_replacement_passes_barriers_and_gets_the_settings_of_the_job() -> None:
+    collective, topic = Collective(2), "the settings of LocalSteps"
+    for turn, value in enumerate(("first", "second")):
+        for rank in (0, 1):
+            collective.call(gather(rank, value, turn, topic), 0.0)
+    collective.expect({0}, entering={1})
+    collective.tick(1000.0)
+    assert collective.call(barrier(1), 1000.0, incarnation=1) == acks(1)
+    for value, recorded in (("first", "first"), ("other", "second")):
+        (answer,) = collective.call(gather(1, value, topic=topic), 1000.0, incarnation=1)
+        assert values_of(answer) == [(0, recorded), (1, recorded)] and answer.message.is_late
+    (answer,) = collective.call(gather(1, "w", topic="broadcast"), 1000.0, incarnation=1)
+    assert values_of(answer) == []
+
+
+def test_all_gather_at_a_round_waits_for_replacements_and_puts_an_original_worker_first() -> None:
+    collective = Collective(3)
+    collective.expect({2}, replacements={1}, entering={0})
+    assert collective.call(gather(0, "entering", round=7), 0.0, incarnation=1) == []
+    assert collective.call(gather(2, "original", round=7), 0.0) == []
+    answers = collective.call(gather(1, "replacement", round=7), 0.0, incarnation=1)
+    assert [values_of(answer) for answer in answers] == [[(2, "original"), (1, "replacement"), (0, "entering")]] * 3
+    check(collective)
+
+
+def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_round() -> None:
+    collective = Collective(2)
+    collective.call(gather(0, "a", round=7), 0.0)
+    collective.call(gather(1, "b", round=7), 0.0)
+    collective.expect({0}, entering={1})
+    collective.tick(1000.0)
+    (answer,) = collective.call(gather(1, "late", round=7, sequence=99), 1000.0, incarnation=1)
+    assert values_of(answer) == [(0, "a"), (1, "b")] and answer.message.is_late
+    collective.call(gather(0, "a", round=8, sequence=5), 1000.0)
+    collective.tick(1000.0)
+    assert [name.round for name in collective._gatherings] == [8]
+
+
+def test_barrier_of_the_original_workers_is_no_deadlock_with_a_waiting_replacement() -> None:
+    collective = Collective(3)
+    collective.expect({0, 1}, replacements={2})
+    assert collective.call(gather(2, "c", round=7), 0.0, incarnation=1) == []
+    assert collective.call(barrier(0), 0.0) == []
+    assert collective.call(barrier(1), 0.0) == acks(0, 1)
+    check(collective)

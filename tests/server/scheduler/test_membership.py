@@ -10,7 +10,8 @@ from kvstore.config import Config
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import (
     Ack,
-    Agree,
+    AllGather,
+    AllGathered,
     AskStatus,
     Barrier,
     Beat,
@@ -268,12 +269,11 @@ def test_barrier_is_answered_to_all_callers(started: Driver) -> None:
     assert started.receive("w0", barrier(0, 3), 2.0) == [("w0", Ack(sequences=[3])), ("w1", Ack(sequences=[8]))]
 
 
-def test_agreement_differs(started: Driver) -> None:
-    started.receive("w0", Agree(sequence=1, rank=0, topic="compression", turn=0, value="a", timeout=9.0), 1.0)
-    answers = started.receive("w1", Agree(sequence=2, rank=1, topic="compression", turn=0, value="b", timeout=9.0), 1.0)
-    assert [(to, answer.sequence, answer.failure.error) for to, answer in answers if isinstance(answer, Failed)] == [
-        ("w0", 1, "MismatchError"), ("w1", 2, "MismatchError"),
-    ]  # fmt: skip
+def test_all_gather_is_answered_to_all(started: Driver) -> None:
+    started.receive("w0", AllGather(sequence=1, rank=0, topic="codec", turn=0, value="a", timeout=9.0), 1.0)
+    answers = started.receive("w1", AllGather(sequence=2, rank=1, topic="codec", turn=0, value="b", timeout=9.0), 1.0)
+    ranks = [(0, 0), (1, 1)]
+    assert answers == [("w0", AllGathered(sequence=1, ranks=ranks)), ("w1", AllGathered(sequence=2, ranks=ranks))]
 
 
 @pytest.mark.parametrize(

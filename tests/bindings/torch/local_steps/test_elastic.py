@@ -54,9 +54,7 @@ def test_model_that_only_the_workers_hold_is_refused(elastic):
         DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model.named_parameters(), store)
 
 
-def test_script_that_reads_num_workers_is_warned_once(elastic, caplog):
+def test_num_workers_counts_slots(elastic):
     job = elastic(2)
     job.parallel(lambda store: train(store, 4))
-    assert "num_workers" not in caplog.text
     assert [(store.num_workers, store.workers) for store in 2 * job.stores] == [(3, (0, 1))] * 4
-    assert caplog.text.count("reads kv.num_workers, which is the number of slots") == 1

@@ -12,7 +12,6 @@ from tests.kvstore.conftest import wait_for_snapshot
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps import final_state  # noqa: E402
 
 tell_on_entering = wait_for = None  # of the prelude that every worker's script begins with
 JOBS = pytest.mark.parametrize("job", [{}, {"min_workers": 1}], ids=["fixed", "elastic"])
@@ -131,29 +130,25 @@ def test_after_one_rank_loaded_weights_since_the_last_round(make_job, editor):
     assert final == same == first
 
 
-def test_an_elastic_job_warns_of_what_it_cannot_equalize(make_job, caplog, monkeypatch):
-    monkeypatch.setattr(final_state, "SPARE_BYTES", 2000)
-
+def test_an_elastic_job_equalizes_late_edits_and_buffers_of_any_size(make_job):
     def work(store):
         run = Run(store).train(8)
-        run.net.student[0].bias.data.fill_(store.rank)
-        run.net.last_inputs.resize_(1000)
+        run.net.student[0].bias.data.fill_(3 + store.rank)
+        run.net.last_inputs.resize_(2**20 + store.rank).fill_(7 + store.rank)
         run.local.finish()
+        return run.net.student[0].bias.tolist(), len(run.net.last_inputs), run.net.last_inputs.unique().tolist()
 
-    make_job(2, 1, min_workers=1).parallel(work)
-    assert "rank 1 differs from the others': its buffers have grown" in caplog.text
-    assert "rank 1 differs from the others': parameters were modified" in caplog.text
+    assert make_job(2, 2, min_workers=1).parallel(work) == [([3, 3, 3], 2**20, [7])] * 2
 
 
-def test_waiting_for_a_rank_that_does_not_finish_ends(make_job, monkeypatch):
+def test_waiting_for_a_rank_that_does_not_finish_ends(make_job):
     def work(store):
         run = Run(store).train(4)
         return run.finish() if store.rank else None
 
-    job = make_job(2, 1, min_workers=1)
-    monkeypatch.setenv("KVSTORE_TIMEOUT", "0.2")
-    _, error = job.errors(work)
-    assert isinstance(error, OperationTimeoutError) and "waited 0.2 s in finish() for rank 0" in str(error)
+    _, error = make_job(2, 1, min_workers=1, timeout=3.0, peer_timeout=3.0).errors(work)
+    assert isinstance(error, OperationTimeoutError) and error.rank == 0
+    assert "not called yet by worker 0" in str(error) and "Call finish() on every rank" in str(error)
 
 
 def train_and_replace(lost):

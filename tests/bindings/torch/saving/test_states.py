@@ -159,7 +159,7 @@ def test_a_training_goes_on_from_what_rank_0_alone_has_read(make_job: Any, regre
             if saved and store.rank == 0:
                 optimizer.load_state_dict(saved[1])
             broadcast_optimizer_state(optimizer, kvstore=store)
-            assert store.pull("broadcast/optimizer.state").numel() == 0  # the store does not keep it
+            assert not any("optimizer" in key for key in store.stats()["keys"]), "the store does not keep it"
             for batch in part:
                 optimizer.zero_grad()
                 regression.loss(net, batch, store.rank).backward()

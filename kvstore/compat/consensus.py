@@ -1,4 +1,4 @@
-"""`run_on_all_ranks`: runs one step of a save or load in every process, and raises in all if it fails in one."""
+"""The earlier form of `Group.run_on_all_ranks`, which third-party bindings call with `checkpoints.agreement`."""
 
 from __future__ import annotations
 

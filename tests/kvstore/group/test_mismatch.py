@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
+from kvstore.group.mismatch import differences, mismatch_error
 from kvstore.optimizer.spec import make_spec, spec_to_json
-from kvstore.server.scheduler.differences import differences
 
 
 def test_only_what_differs() -> None:
@@ -27,3 +27,18 @@ def test_a_field_that_one_lacks() -> None:
 @pytest.mark.parametrize("text", ["null", "{broken", "2bit", '{"a":' * 100_000])
 def test_other_texts_are_shown_as_they_are(text: str) -> None:
     assert differences(['{"a": 1}', text]) == ['{"a": 1}', text]
+
+
+def test_ranks_with_the_same_value_are_named_together():
+    error = mismatch_error(
+        "compression", {0: "2bit, threshold 0.5", 1: "2bit, threshold 1.0", 2: "2bit, threshold 0.5"}
+    )
+    assert str(error) == (
+        "agreement on compression failed: every rank must pass the same value; ranks 0, 2: 2bit, threshold 0.5; "
+        "rank 1: 2bit, threshold 1.0"
+    )
+
+
+def test_disagreement_of_many_is_short():
+    text = str(mismatch_error("compression", {rank: f"{rank}" * 1000 for rank in range(500)}))
+    assert len(text) < 4000 and "and 492 other values" in text

@@ -1,0 +1,1 @@
+"""`Group`, the collectives that the library runs among ranks, and the checks that are built on them."""

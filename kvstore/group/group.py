@@ -1,0 +1,193 @@
+"""`Group`: ranks that call collectives together, over a store or a process group.
+
+An implementation provides two operations: an all-gather of small values, and a transfer of large ones. All else is
+written once, here and in `bindings/torch/equalize.py`.
+
+| implementation | ranks | source |
+|---|---|---|
+| `SingleProcessGroup` | one | this file |
+| `StoreGroup` | the workers of a distributed store | `kvstore/distributed/group.py` |
+| `Replica` | the processes that share a model under `LocalSteps` | `bindings/torch/local_steps/replica.py` |
+| the DDP hook's channels | a process group | `bindings/torch/ddp/` |
+
+Every rank of a group must make the same calls in the same order. A `topic` names a call in error messages. Over a
+store it also keeps different calls apart.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Hashable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from kvstore.errors import CheckpointError
+from kvstore.group.mismatch import abridged, late_mismatch_error, mismatch_error
+from kvstore.shared_types import SETTINGS_TOPIC, Failure
+
+if TYPE_CHECKING:
+    from kvstore.values.dtypes import NDArray
+
+T = TypeVar("T")
+
+
+class Gathered(dict[int, T]):
+    """The result of an all-gather: each rank's value, with the root's first.
+
+    Attributes:
+        is_late: the call had completed before this rank made it, so none of the values is its own. There may be no
+            values at all. This happens only to a worker that has joined a running job.
+    """
+
+    is_late = False
+
+    @property
+    def root(self) -> int:
+        """The rank whose values take precedence: rank 0, unless the job has lost that worker."""
+        return next(iter(self))
+
+
+class Group(ABC):
+    """Ranks that call collectives together. All calls block.
+
+    Attributes:
+        rank: this process's rank, as the user knows it. The ranks of a group need not be consecutive.
+        size: the number of ranks, including any that are lost.
+    """
+
+    rank: int
+    size: int
+
+    @abstractmethod
+    def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        """Return each rank's text, which is JSON of at most a megabyte."""
+
+    @abstractmethod
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        """Send each sender's bytes to all receivers. A receiver gets them by sender, and other ranks get nothing.
+
+        Args:
+            data: an array of uint8 on a sender, and None on other ranks.
+            sizes: the number of bytes, by sender. No rank is both a sender and a receiver.
+        """
+
+    def all_gather(self, value: Any, topic: str, kind: Any = Any) -> Gathered[Any]:
+        """Return each rank's value, which must fit JSON. The values are converted to the type `kind`."""
+        gathered: Gathered[Any] = self.all_gather_json(msgspec.json.encode(value), topic)
+        for rank, text in gathered.items():
+            gathered[rank] = msgspec.json.decode(text, type=kind)
+        return gathered
+
+    def run_on_all_ranks(self, action: Callable[[], Any], topic: str = "a step", context: str = "") -> list[Any]:
+        """Call `action` on every rank and return the results, which must fit JSON. If it fails on one, all raise.
+
+        A rank raises its own error if it has one, and otherwise a copy of another rank's. With a `context`, such as
+        'the checkpoint was not loaded', the copy is a CheckpointError that begins with it. Calls can be nested, so that
+        an error crosses several groups.
+        """
+        if self.size == 1:
+            return [action()]
+        try:
+            result = action()
+        except Exception as error:
+            self._report_failure(error, topic)
+            raise
+        outcomes = self.all_gather([result, None], topic, tuple[Any, Failure | None])
+        for rank, (_, failure) in outcomes.items():
+            if failure is None:
+                continue
+            if context:
+                raise CheckpointError(f"{context}: rank {rank} failed: {failure.text}")
+            raise failure.to_error()
+        return [result for result, _ in outcomes.values()]
+
+    def _report_failure(self, error: Exception, topic: str) -> None:
+        try:
+            self.all_gather([None, Failure.of(error)], topic)
+        except Exception:
+            return  # the caller raises its own error, which is the more useful one
+
+    def check_equal(self, value: str, topic: str) -> None:
+        """Raise MismatchError on all ranks unless they pass the same text. Of JSON objects, it names the fields."""
+        value = abridged(value)
+        values = self.all_gather(value, topic, str)
+        if all(other == value for other in values.values()):
+            return
+        if values.is_late:
+            raise late_mismatch_error(topic, self.rank, value, values[values.root])
+        raise mismatch_error(topic, values)
+
+    def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
+        """`check_equal` for the settings of a class such as 'LocalSteps'. They also bind workers that join later."""
+        self.check_equal(json.dumps(settings), SETTINGS_TOPIC + owner)
+
+    def broadcast_bytes(self, data: NDArray | None, topic: str) -> NDArray | None:
+        """Return the root's array of uint8, or None if it has none. A rank with the same bytes receives nothing."""
+        summary = None
+        if data is not None:
+            summary = (len(data), zlib.crc32(data.data))
+        summaries = self.all_gather(summary, topic, tuple[int, int] | None)
+        if not summaries:
+            return data
+        root = summaries.root
+        if summaries[root] is None:
+            return None
+        receivers = [rank for rank in summaries if summaries[rank] != summaries[root]]
+        if not receivers:
+            return data
+        size, _ = summaries[root]
+        outgoing = None
+        if self.rank == root:
+            outgoing = data
+        return self.transfer(outgoing, {root: size}, receivers, topic).get(root, data)
+
+    def gather_bytes(self, data: NDArray, topic: str) -> dict[int, NDArray]:
+        """Return the other ranks' arrays of uint8 on the root, whose own is not read. The others get nothing."""
+        sizes = self.all_gather(len(data), topic, int)
+        if len(sizes) <= 1:
+            return {}
+        root = sizes.root
+        del sizes[root]
+        if self.rank == root:
+            return self.transfer(None, sizes, [root], topic)
+        return self.transfer(data, sizes, [root], topic)
+
+    def find_hosts(self, host: str) -> list[list[int]]:
+        """Return `ranks_by_host` for this group, given the name of this rank's host."""
+        return ranks_by_host(self.all_gather(host, "the hosts of the ranks", str))
+
+
+class SingleProcessGroup(Group):
+    """The group of a process that is alone."""
+
+    rank = 0
+    size = 1
+
+    def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        return Gathered({self.rank: text})
+
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        return {}
+
+
+def ranks_by_host(host_of_rank: Mapping[int, Hashable]) -> list[list[int]]:
+    """Return the ranks of each host, ordered by their lowest. Hosts may differ in size, and interleave."""
+    hosts: dict[Hashable, list[int]] = {}
+    for rank in sorted(host_of_rank):
+        hosts.setdefault(host_of_rank[rank], []).append(rank)
+    return list(hosts.values())
+
+
+def ranks_like_root(digests: Gathered[list[Any]]) -> list[list[int]]:
+    """Given each rank's digests of some arrays, return for each array the ranks that already have the root's value."""
+    holders = []
+    for index, wanted in enumerate(digests[digests.root]):
+        holders.append([rank for rank in digests if digests[rank][index] == wanted])
+    return holders

@@ -1,0 +1,88 @@
+"""The errors for ranks that passed different values. Of settings, they show only the fields that differ."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from kvstore.errors import MismatchError
+
+_CHARACTERS_COMPARED = 10_000
+_CHARACTERS_SHOWN = 300
+_VALUES_SHOWN = 8
+_RANKS_SHOWN = 10
+
+
+def abridged(value: str) -> str:
+    """Return a text that is equal exactly where the values are, and short enough to send to all ranks."""
+    if len(value) <= _CHARACTERS_COMPARED:
+        return value
+    digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
+    return f"{value[:_CHARACTERS_COMPARED]}... ({len(value)} characters, digest {digest})"
+
+
+def mismatch_error(topic: str, values: Mapping[int, str]) -> MismatchError:
+    """The text is one line, because the ranks' tracebacks interleave in a launcher's output."""
+    ranks_by_value: dict[str, list[int]] = {}
+    for rank in sorted(values):
+        ranks_by_value.setdefault(values[rank], []).append(rank)
+    parts = [f"agreement on {topic} failed: every rank must pass the same value"]
+    shown = list(zip(ranks_by_value.values(), differences(list(ranks_by_value)), strict=True))
+    for ranks, text in shown[:_VALUES_SHOWN]:
+        if len(text) > _CHARACTERS_SHOWN:
+            text = f"{text[:_CHARACTERS_SHOWN]}... ({len(text)} characters)"
+        parts.append(f"{_named(ranks)}: {text}")
+    if len(shown) > _VALUES_SHOWN:
+        parts.append(f"and {len(shown) - _VALUES_SHOWN} other values")
+    return MismatchError("; ".join(parts))
+
+
+def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> MismatchError:
+    """The error of a worker that has joined a running job with another value."""
+    own, agreed = differences([value, job_value])
+    return MismatchError(
+        f"rank {rank} is a replacement worker, and {topic} differ from the job's: it has {own}, but the job has "
+        f"{agreed}. Start it with the job's values",
+        rank=rank,
+    )
+
+
+def _named(ranks: list[int]) -> str:
+    if len(ranks) == 1:
+        return f"rank {ranks[0]}"
+    text = "ranks " + ", ".join(map(str, ranks[:_RANKS_SHOWN]))
+    if len(ranks) > _RANKS_SHOWN:
+        text += f" and {len(ranks) - _RANKS_SHOWN} more"
+    return text
+
+
+def differences(settings: Sequence[str]) -> list[str]:
+    """Return, for each setting (a JSON object), the fields in which it differs. Other texts stay as they are."""
+    if not all(text.startswith("{") for text in settings):
+        return list(settings)
+    try:
+        flattened = [dict(_fields("", json.loads(text))) for text in settings]
+    except (ValueError, RecursionError):
+        return list(settings)
+    common = set.intersection(*(set(fields.items()) for fields in flattened))
+    texts = []
+    for fields in flattened:
+        own = [f"{name}={value}" for name, value in fields.items() if (name, value) not in common]
+        texts.append(", ".join(own) or "no additional settings")
+    return texts
+
+
+def _fields(path: str, value: Any) -> list[tuple[str, str]]:
+    """Return every field with its path: 'per_key.*.bias.type'."""
+    if isinstance(value, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in value):
+        value = {str(name): inner for name, inner in value}  # a mapping whose order matters is sent as pairs
+    if isinstance(value, dict):
+        fields = []
+        for name, inner in value.items():
+            fields += _fields(f"{path}.{name}" if path else str(name), inner)
+        return fields
+    if not isinstance(value, str):
+        value = json.dumps(value)
+    return [(path.removeprefix("params."), value)]
