@@ -54,6 +54,7 @@ LAYERS = (
     ("checkpoint",),
     ("base",),
     ("store",),
+    ("piggyback",),
     ("local_steps", "qsvrg"),
     ("local", "distributed", "gossip", "launchers"),
     ("factory",),

@@ -11,26 +11,22 @@ from __future__ import annotations
 
 import time
 
-import numpy as np
-
-from kvstore.local_steps.riders import Rider
+from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
 
 SPEEDS = "LocalSteps: speeds"
-"""The store's key for `Balancer.speeds`."""
+"""The store's key for the speeds. Checkpoints contain it."""
 SPEED_SCALE = 1e6
 """Speeds are multiplied by this and sent as integers, which pass through any optimizer and compression unchanged."""
 
 
-class Balancer(Rider):
-    """Sets one worker's steps per round. `speeds` has steps per 1e6 seconds by rank, or 0; each round writes them."""
+class Balancer(Piggyback):
+    """Sets one worker's steps per round. The table has each rank's steps per 1e6 seconds, or 0."""
 
     def __init__(self, sync_every: int, rank: int, workers: int) -> None:
-        self.speeds: NDArray = np.zeros(workers, np.int64)
-        self.name, self.key, self.table = SPEEDS, SPEEDS, self.speeds
+        super().__init__(SPEEDS, (workers,), key=SPEEDS)
         self._sync_every, self._rank = sync_every, rank
         self._steps_per_round = sync_every
-        self._own_speed = 0
         self._timed_steps = 0
         self._timed_seconds = 0.0
         self._step_started = time.monotonic()
@@ -50,21 +46,19 @@ class Balancer(Rider):
         self._timed_seconds += time.monotonic() - self._step_started
         self._timed_steps += 1
 
-    def take_measurement(self) -> NDArray:
-        """Return this worker's contribution to `speeds`, and start a new measurement."""
-        contribution = np.zeros_like(self.speeds)
-        contribution[self._rank] = SPEED_SCALE * self._timed_steps / max(self._timed_seconds, 1e-6)
-        self._own_speed, self._timed_steps, self._timed_seconds = contribution[self._rank], 0, 0.0
-        return contribution
-
     def before_round(self) -> NDArray:
-        return self.take_measurement()
+        """Send this worker's speed, and start a new measurement."""
+        self.own[self._rank] = SPEED_SCALE * self._timed_steps / max(self._timed_seconds, 1e-6)
+        self._timed_steps, self._timed_seconds = 0, 0.0
+        return self.own
 
     def after_round(self) -> None:
-        self.rebalance()
-
-    def rebalance(self) -> None:
-        """Set this worker's steps per round from `speeds`, with immediate effect. No pull may be writing to them."""
-        own = self.speeds[self._rank] or self._own_speed  # 0 if the round has completed without this worker
-        relative = own / max(self.speeds.max(), own, 1)
-        self._steps_per_round = max(round(relative * self._sync_every), 1) if relative else self._sync_every
+        """Set this worker's steps per round, with immediate effect."""
+        super().after_round()
+        # This worker's entry is 0 if the round has completed without it.
+        speed = self.result[self._rank] or self.own[self._rank]
+        if speed:
+            relative = speed / max(self.result.max(), speed)
+            self._steps_per_round = max(round(relative * self._sync_every), 1)
+        else:
+            self._steps_per_round = self._sync_every

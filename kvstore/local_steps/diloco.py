@@ -33,16 +33,14 @@ from enum import Enum, auto
 from typing import Annotated, Any
 from weakref import WeakKeyDictionary
 
-import numpy as np
 from msgspec import Meta
 
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.local_steps.arrays import broadcast, checksum, flatten, validate, write
-from kvstore.local_steps.balance import SPEEDS, Balancer
+from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.fragment import Fragment, is_aborted, partition
 from kvstore.local_steps.outer import Merge, is_default, outer_optimizer
-from kvstore.local_steps.riders import Rider
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     aliased,
@@ -55,6 +53,7 @@ from kvstore.local_steps.step_count import record_round, recorded_step, steps_af
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import OptimizerSpec
+from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -176,11 +175,11 @@ class LocalSteps:
         self._token = _configure_store(kv, outer, compression_params)
         self._balancer = Balancer(every, kv.rank, kv.num_workers) if balance else None
         if self._balancer is not None:
-            kv.broadcast(SPEEDS, self._balancer.speeds, out=self._balancer.speeds)
+            self._balancer.define(kv)
         self._fragments = partition(kv, broadcast(kv, named), fragments, every, outlier_factor)
-        self._fragments[0].riders += [self._balancer] if self._balancer else []
-        self._rider_states: Mapping[str, Any] = {}
-        """Those of the last `load_state_dict`, for riders that are attached after it."""
+        self._fragments[0].piggybacks += [self._balancer] if self._balancer else []
+        self._piggyback_states: Mapping[str, Any] = {}
+        """Those of the last `load_state_dict`, for piggybacks that are attached after it."""
         self.times_left_out = 0
         """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
         inner optimizer."""
@@ -290,16 +289,17 @@ class LocalSteps:
         _, starting, ending = self._schedule()
         return bool(starting or ending) or self._behind
 
-    def attach(self, rider: Rider) -> None:
-        """Let a table travel with the rounds. Every rank must call it at the same point, before its first step."""
-        if self._announced or any(rider.name == other.name for other in self._fragments[0].riders):
-            raise ConfigError(f"LocalSteps takes one {rider.name}, which must be created before the first step")
-        self.kvstore.broadcast(rider.key, np.zeros_like(rider.table), out=rider.table)
-        self._fragments[0].riders.append(rider)
-        if self.kvstore.replaces and rider.table.any():
-            rider.after_round()
+    def attach(self, rider: Piggyback) -> None:
+        """Send a table with the rounds. Every rank must call it at the same point, before its first step."""
+        piggyback = rider  # the argument keeps its released name
+        if self._announced or any(piggyback.name == other.name for other in self._fragments[0].piggybacks):
+            raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
+        piggyback.define(self.kvstore)
+        self._fragments[0].piggybacks.append(piggyback)
+        if piggyback.table.any():  # the job has completed rounds before this worker joined
+            piggyback.after_round()
         elif self.steps:
-            rider.load_state(self._rider_states.get(rider.name))
+            piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -358,8 +358,8 @@ class LocalSteps:
             state["sent"] |= sent
             state["loaded"] |= external_updates
             state["synced"] &= not aborted
-            if riders := fragment.rider_states(aborted):
-                state["riders"] = riders
+            if piggybacks := fragment.piggyback_states(aborted):
+                state["riders"] = piggybacks
         return state | {"checksum": checksum(self._global_weights().values())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -383,16 +383,16 @@ class LocalSteps:
         sent, external_updates = (state.get(part, {}) if store_matches else {} for part in ("sent", "loaded"))
         for fragment in self._fragments:
             fragment.load_state(sent, external_updates)
-        self._rider_states = state.get("riders", {})
-        for rider in self._fragments[0].riders:
-            rider.load_state(self._rider_states.get(rider.name))
+        self._piggyback_states = state.get("riders", {})
+        for piggyback in self._fragments[0].piggybacks:
+            piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
     def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
         """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
         steps = self.steps + 1 if self._balancer is None else self._balancer.next_step(self.steps)
         starting, ending = [], []
         for fragment in self._fragments:
-            if not fragment.global_weights and not fragment.riders:
+            if not fragment.global_weights and not fragment.piggybacks:
                 continue  # `rebind` has removed its arrays
             # With `balance`, a step may pass the count at which a round begins.
             rounds, age = divmod(steps - fragment.offset, self.sync_every)
@@ -461,8 +461,8 @@ class LocalSteps:
             self._phase, self._synced = _Phase.TRAINING, ends_round or (entered is not None and entered.final)
             for fragment in self._fragments:
                 fragment.load_state({}, {})
-                for rider in fragment.riders:
-                    rider.after_round()
+                for piggyback in fragment.piggybacks:
+                    piggyback.after_round()
             if self._balancer is not None:
                 self._balancer.start_timer()
             if not joins:

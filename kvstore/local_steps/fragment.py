@@ -22,7 +22,7 @@ import numpy as np
 
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.local_steps.external_updates import UpdateDetector, distance, warn_if_overridden
-from kvstore.local_steps.riders import Rider
+from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -72,7 +72,7 @@ def is_aborted(error: KVStoreError | None) -> bool:
 
 
 class Fragment:
-    """Its rounds begin at `offset` plus multiples of `sync_every`. They also carry the tables of its `riders`."""
+    """Its rounds begin at `offset` plus multiples of `sync_every`. They also carry the tables of its `piggybacks`."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Fragment:
         self.global_weights = global_weights
         """Only pulls may write these arrays: they may be the store's own copy."""
         self.offset = offset
-        self.riders: list[Rider] = []
+        self.piggybacks: list[Piggyback] = []
         self.local_steps = 0
         """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
         self.pending: Round | None = None
@@ -98,8 +98,8 @@ class Fragment:
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
 
     def outs(self) -> dict[Key, NDArray]:
-        """Return the arrays that a round pulls into: the global weights and the riders' tables."""
-        return self.global_weights | {rider.key: rider.table for rider in self.riders}
+        """Return the arrays that a round pulls into: the global weights and the piggybacks' tables."""
+        return self.global_weights | {piggyback.key: piggyback.table for piggyback in self.piggybacks}
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
         norms = (distance(self._origin(key), host_view(weights[key], key)) for key in self.global_weights)
@@ -149,16 +149,16 @@ class Fragment:
             if is_aborted(error):
                 self.pending, self.external_updates = round.fallback, round.external_updates | self.external_updates
                 self.local_steps += round.contribution.magnitude.steps if round.contribution else 0
-                for rider in self.riders:
-                    rider.after_abort()
+                for piggyback in self.piggybacks:
+                    piggyback.after_abort()
             if isinstance(error, NonFiniteError):
                 raise _non_finite_weights(error) from None
             raise
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates, round.tolerances = {}, {}
         round.discard_if_left_out()
-        for rider in self.riders:
-            rider.after_round()
+        for piggyback in self.piggybacks:
+            piggyback.after_round()
 
     @property
     def left_out(self) -> str | None:
@@ -169,8 +169,8 @@ class Fragment:
     def reset(self) -> dict[Key, NDArray]:
         """Discard the worker's progress, and return the weights to continue from. No round may be in flight."""
         self.pending, self.local_steps = None, 0
-        for rider in self.riders:
-            rider.after_reset()
+        for piggyback in self.piggybacks:
+            piggyback.after_reset()
         return self.global_weights | self.external_updates
 
     def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
@@ -213,10 +213,12 @@ class Fragment:
             round = round.fallback
         return {} if round is None else round.sent, updates
 
-    def rider_states(self, aborted: bool) -> dict[str, Any]:
-        """Return the riders' states as `wait` will leave them, by name. No round may be in flight."""
+    def piggyback_states(self, aborted: bool) -> dict[str, Any]:
+        """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""
         arrived = self.pending is not None and not aborted
-        return {rider.name: state for rider in self.riders if (state := rider.state(arrived)) is not None}
+        return {
+            piggyback.name: state for piggyback in self.piggybacks if (state := piggyback.state(arrived)) is not None
+        }
 
     def load_state(self, sent: Mapping[Key, Any], external_updates: Mapping[Key, Any]) -> None:
         """Take this fragment's part of the results of `state`."""
@@ -242,7 +244,9 @@ class Fragment:
         return contribution
 
     def _exchange(self, pseudo_gradients: Mapping[Key, Any], external_updates: Mapping[Key, NDArray]) -> Handle:
-        pushed: dict[Key, Any] = dict(pseudo_gradients) | {rider.key: rider.before_round() for rider in self.riders}
+        pushed: dict[Key, Any] = dict(pseudo_gradients) | {
+            piggyback.key: piggyback.before_round() for piggyback in self.piggybacks
+        }
         pulled = self.outs()
         try:
             if external_updates:

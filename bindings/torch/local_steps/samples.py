@@ -13,8 +13,8 @@ import msgspec
 
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.errors import ConfigError
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.reader import Reader
-from kvstore.local_steps.sampling.rider import SampleRider
 
 MAX_GROWING_STEPS = 20
 """Prefetching has a fixed depth. A lead that grows in this many steps in a row means a wrong `samples_per_step`."""
@@ -23,7 +23,7 @@ MAX_GROWING_STEPS = 20
 class Samples:
     """`rider` is None in all processes but the leader."""
 
-    def __init__(self, replica: Replica, rider: SampleRider | None, per_step: int) -> None:
+    def __init__(self, replica: Replica, rider: LedgerPiggyback | None, per_step: int) -> None:
         self._replica, self._rider, self._per_step = replica, rider, per_step
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""

@@ -27,7 +27,7 @@ from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
-from kvstore.local_steps.sampling.rider import SampleRider
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -76,7 +76,7 @@ class Worker:
             self._keys.release()
             raise
         self._local.recovery, self._times_left_out = RECOVERY, 0
-        self.sample_rider: SampleRider | None = None
+        self.sample_rider: LedgerPiggyback | None = None
         _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self._just_resumed = self._loaded_checkpoint = bool(store.joined_at)
@@ -131,7 +131,7 @@ class Worker:
         return self._loaded_checkpoint or self.kvstore.replaces
 
     def share_samples(self, size: int, seed: int) -> None:
-        rider = SampleRider(self.kvstore, size, seed, self._local.delay / self._local.sync_every)
+        rider = LedgerPiggyback(self.kvstore, size, seed, self._local.delay / self._local.sync_every)
         self._local.attach(rider)
         self.sample_rider = rider
 

@@ -76,8 +76,9 @@ class Ledger(msgspec.Struct, frozen=True):
     def _urgency(self, shard: int) -> tuple[int, int, int]:
         return self.urgency(shard, self.cursors[shard])
 
-    def empty_table(self) -> NDArray:
-        return np.zeros((self.workers, _HEADER + len(self.cursors)), np.int64)
+    @property
+    def table_shape(self) -> tuple[int, int]:
+        return self.workers, _HEADER + len(self.cursors)
 
     def row(self, cursors: Sequence[int], kept: Container[int], speed: int) -> list[int]:
         """Return a worker's row. `cursors` include the `speed` samples that it has trained on since its last round."""

@@ -62,8 +62,8 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
 def test_speeds_that_come_late_count_at_once() -> None:
     balancer = balance.Balancer(10, 0, 2)
     assert balancer.next_step(0) == 1
-    balancer.speeds[:] = 20, 100
-    balancer.rebalance()  # two steps to a round
+    balancer.table[:] = 20, 100
+    balancer.after_round()  # two steps to a round
     for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
         assert balancer.next_step(steps) == following
 
@@ -71,8 +71,8 @@ def test_speeds_that_come_late_count_at_once() -> None:
 def test_steps_add_up_to_rounds_at_any_pace() -> None:
     for speeds in ([7, 100], [100, 100], [1, 1000], [99, 100], [0, 5]):
         balancer = balance.Balancer(30, 0, 2)
-        balancer.speeds[:] = speeds
-        balancer.rebalance()
+        balancer.table[:] = speeds
+        balancer.after_round()
         steps, passed = 0, [0]
         while steps < 90:
             steps = balancer.next_step(steps)

@@ -121,7 +121,9 @@ def test_healthy_runs_are_bit_identical(make_job, codec, scales):
 
 
 def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch):
-    monkeypatch.setattr(Balancer, "rebalance", lambda self: setattr(self, "_steps_per_round", 1 if self._rank else 100))
+    monkeypatch.setattr(
+        Balancer, "after_round", lambda self: setattr(self, "_steps_per_round", 1 if self._rank else 100)
+    )
 
     def run(store):
         weights = {"w": np.zeros(4, "f4")}

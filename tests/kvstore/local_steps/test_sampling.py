@@ -3,14 +3,15 @@
 import random
 from collections import Counter
 
+import numpy as np
 import pytest
 
 import kvstore
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.order import shuffled
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.reader import Reader
-from kvstore.local_steps.sampling.rider import SampleRider
 
 
 class Simulation:
@@ -22,7 +23,7 @@ class Simulation:
         self.readers = {rank: Reader.new(self.ledger, rank) for rank in present}
         self.speeds = [self.random.choice([4, 8, 32]) for _ in range(workers)]
         self.uncounted = {rank: [] for rank in range(workers)}
-        self.counted, self.table = Counter(), self.ledger.empty_table()
+        self.counted, self.table = Counter(), np.zeros(self.ledger.table_shape, np.int64)
 
     def train(self, rank, count):
         reader = self.readers[rank]
@@ -37,7 +38,7 @@ class Simulation:
         self.readers[rank], self.uncounted[rank] = Reader.new(empty.after(self.table), rank), []
 
     def round(self, excluded=(), in_flight=0):
-        self.table = self.ledger.empty_table()
+        self.table = np.zeros(self.ledger.table_shape, np.int64)
         for rank, reader in self.readers.items():
             self.train(rank, self.speeds[rank] - in_flight)
             row = reader.row(in_flight / self.speeds[rank])
@@ -114,7 +115,7 @@ def test_an_old_row_cannot_take_shards_back():
     for _ in range(20):
         job.round()
     stale.draw_until(200)
-    table = job.ledger.empty_table()
+    table = np.zeros(job.ledger.table_shape, np.int64)
     table[0], table[3] = job.readers[0].row(0), stale.row(0)
     after = job.ledger.after(table)
     assert after.cursors == job.ledger.cursors and after.version == 21
@@ -124,7 +125,7 @@ def test_an_old_row_cannot_take_shards_back():
 def test_a_row_that_arrived_in_part_does_not_count():
     job = Simulation(1000, 2, range(2), prefetch=0)
     job.train(1, 8)
-    table = job.ledger.empty_table()
+    table = np.zeros(job.ledger.table_shape, np.int64)
     table[0], table[1] = job.readers[0].row(0), job.readers[1].row(0)
     assert sum(job.ledger.after(table).cursors) == 8
     table[1, 128:] = 0
@@ -145,9 +146,9 @@ def test_format_1_of_the_saved_state_is_read():
     ledger = '{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,0,0,0],"owners":[0,0,0,0]}'
     reader = '"rank":0,"cursors":[1,1,0,0],"drawn":[[2,0]],"ahead":[],"next":{"0":1,"1":1,"2":1,"3":0},"skip":[]'
     state = f'{{"format":1,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader},"current":null,"speed":1}}}}'
-    rider = SampleRider(kvstore.create("local"), 4, 0, 0.0)
-    rider.load_state(state)
-    rider.reader.draw_until(3)
-    assert rider.reader.drawn == [(2, 0), (3, 0), (0, 1)]
+    piggyback = LedgerPiggyback(kvstore.create("local"), 4, 0, 0.0)
+    piggyback.load_state(state)
+    piggyback.reader.draw_until(3)
+    assert piggyback.reader.drawn == [(2, 0), (3, 0), (0, 1)]
     with pytest.raises(CheckpointError, match="ElasticSampler"):
-        rider.load_state(state.replace('"format":1', '"format":2'))
+        piggyback.load_state(state.replace('"format":1', '"format":2'))

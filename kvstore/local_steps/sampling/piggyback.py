@@ -8,10 +8,9 @@ from typing import Literal
 import msgspec
 
 from kvstore.errors import CheckpointError
-from kvstore.local_steps.riders import Rider
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.reader import Reader
-from kvstore.shared_types import BROADCAST
+from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
@@ -29,10 +28,8 @@ class _Saved(msgspec.Struct, omit_defaults=True):
     arrived: Ledger | None = None
 
 
-class SampleRider(Rider):
+class LedgerPiggyback(Piggyback):
     """Every checkpoint of the store has the ledger. `LocalSteps.state_dict` also has this worker's reader."""
-
-    name = "sampler"
 
     def __init__(self, kv: KVStore, size: int, seed: int, share_in_flight: float) -> None:
         """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`."""
@@ -43,18 +40,17 @@ class SampleRider(Rider):
             allowed = f"at least {2 * kv.num_workers} samples, two for each replica that the job may have"
             raise wrong_parameter("ElasticSampler", "len(dataset)", size, allowed)
         self.reader = Reader.new(Ledger.new(size, seed, kv.num_workers), kv.rank)
-        self.table = self.reader.ledger.empty_table()
-        # Checkpoints do not need a key with this prefix, so a job may resume with a table of another shape.
-        self.key = f"{BROADCAST}flags/sampler {self.table.shape}"
+        super().__init__("sampler", self.reader.ledger.table_shape)
         self._kv, self._share_in_flight = kv, share_in_flight
         self._arrived: Ledger | None = None
 
     def before_round(self) -> NDArray:
-        table, self._arrived = self.reader.ledger.empty_table(), None
-        table[self._kv.rank] = self.reader.row(self._share_in_flight)
-        return table
+        self._arrived = None
+        self.own[self._kv.rank] = self.reader.row(self._share_in_flight)
+        return self.own
 
     def after_round(self) -> None:
+        super().after_round()
         self.reader.adopt(self._next_ledger())
         self._arrived = None
         self._kv.checkpoints.user_state[LEDGER] = _encode(_Saved(1, self.reader.ledger))
@@ -66,7 +62,10 @@ class SampleRider(Rider):
         self.reader.discard_progress()
 
     def state(self, round_arrived: bool) -> str:
-        return _encode(_Saved(1, self.reader.ledger, self.reader, self._next_ledger() if round_arrived else None))
+        saved = _Saved(1, self.reader.ledger, self.reader)
+        if round_arrived:
+            saved.arrived = self._next_ledger()
+        return _encode(saved)
 
     def load_state(self, state: str | None) -> None:
         kv, own = self._kv, self.reader.ledger

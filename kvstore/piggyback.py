@@ -1,0 +1,76 @@
+"""`Piggyback`: a small table that the workers send along with their pushes, at no extra round trip.
+
+The servers sum the workers' tables like any other key, and all workers pull the same sum. The entries are integers or
+booleans, which no optimizer or codec changes. There are two uses:
+
+- Integers with a row for each rank, which only that rank fills. The sum is then an all-gather. The row of a worker that
+  did not count in the round is zero.
+- Booleans. Their sum is the logical or.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from kvstore.shared_types import BROADCAST
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+
+
+class Piggyback:
+    """The owner of the rounds calls `define` once. In each round it pushes `before_round()` to `key`, pulls into
+    `table`, and then calls `after_round`. `LocalSteps.attach` arranges all of that::
+
+        counts = Piggyback("counts", (kv.num_workers, 2))
+        local.attach(counts)
+        counts.own[kv.rank] = 3, 4          # is sent with every round from now on
+        ...
+        counts.result                       # all ranks' rows, as of the last completed round
+
+    A subclass overrides the methods that are named after events, to act on them.
+
+    Attributes:
+        name: identifies its `state` in checkpoints.
+        own: this worker's contribution.
+        table: the target of the pulls. A round that is in flight may write it at any time.
+        result: the sum of the last completed round. It can be read at any time.
+    """
+
+    def __init__(self, name: str, shape: tuple[int, ...], dtype: type = np.int64, key: str | None = None) -> None:
+        """Checkpoints do not need the default key, so a job can resume with or without it."""
+        if key is None:
+            key = f"{BROADCAST}flags/{name}"
+            if len(shape) > 1:
+                key += f" {shape}"  # a job that resumes with another number of workers gets another key
+        self.name = name
+        self.key = key
+        self.own: NDArray = np.zeros(shape, dtype)
+        self.table: NDArray = np.zeros(shape, dtype)
+        self.result: NDArray = np.zeros(shape, dtype)
+
+    def define(self, kv: KVStore) -> None:
+        """Create or reset the key, on all ranks. A worker that joins a running job gets the current `table` instead."""
+        kv.broadcast(self.key, np.zeros_like(self.table), out=self.table)
+
+    def before_round(self) -> NDArray:
+        """Return the array to push."""
+        return self.own
+
+    def after_round(self) -> None:
+        """`table` is that of a completed round, with or without this worker. It may be the same as in the last call."""
+        self.result = self.table.copy()
+
+    def after_abort(self) -> None:
+        """The round was aborted on all ranks. The next one sends its progress."""
+
+    def after_reset(self) -> None:
+        """The worker has discarded its steps since its last counted round, and continues from the global weights."""
+
+    def state(self, round_arrived: bool) -> Any:
+        """Return what `LocalSteps.state_dict` keeps, or None. `round_arrived`: `after_round` is about to be called."""
+        return None
+
+    def load_state(self, state: Any) -> None:
+        """Continue from a result of `state`. None means that the checkpoint has none."""
