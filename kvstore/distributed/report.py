@@ -10,7 +10,6 @@ from kvstore.compression.sent_share import share_of
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.report import KeyGroup, Report
-from kvstore.shared_types import Role
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
@@ -43,7 +42,7 @@ class Reporter:
     def _made(self, now: float) -> Report:
         keys, session, member = self._keys(), self._machine.session, self._machine.member
         # One worker tells of groups of keys for all: the lowest rank that is there.
-        reports_groups = all((Role.WORKER, rank) in member.gone for rank in range(member.rank or 0))
+        reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]
         gradients = [key for key in keys if key.counters.raw_bytes and is_float(key.dtype)]
         sent: Counter[str] = Counter()

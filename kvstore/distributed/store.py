@@ -44,7 +44,7 @@ from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held
 from kvstore.runtime.member import Member
-from kvstore.shared_types import Key, Role
+from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
@@ -138,14 +138,14 @@ class DistStore(KVStore):
 
     @property
     def workers(self) -> tuple[int, ...]:
-        gone, entering = self._member.gone, self._member.entering - {self.rank}
-        return tuple(r for r in range(self.num_workers) if (Role.WORKER, r) not in gone and r not in entering)
+        roster = self._member.roster
+        return tuple(rank for rank in range(self.num_workers) if rank == self.rank or roster.worker(rank).in_rounds)
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         self._check_open()
         wanted, timeout = role_to_count(role), convert_timeout(timeout, "num_dead_node")
         if timeout is None:
-            return self._member.num_dead(wanted)
+            return self._member.roster.num_dead(wanted)
         return self._settings.count_silent(wanted, timeout)
 
     def is_capable(self, capability: str) -> bool:

@@ -137,7 +137,7 @@ class GossipStore(BaseStore):
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         """Return the number of dead processes in the job. `timeout` is ignored: the coordinator detects failures."""
         self._check_open()
-        return self._thread.machine.member.num_dead(role_to_count(role))
+        return self._thread.machine.member.roster.num_dead(role_to_count(role))
 
     def is_capable(self, capability: str) -> bool:
         return False

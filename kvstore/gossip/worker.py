@@ -264,7 +264,7 @@ class GossipWorker(MemberStateMachine):
             if isinstance(event, Start):
                 actions += self._started(event, now)
         if isinstance(message, Roster):  # react to all lost workers each time: our first reaction may be lost too
-            lost = [rank for role, rank in self.member.gone if role is Role.WORKER]
+            lost = [gone.rank for gone in self.member.roster.gone(Role.WORKER)]
             actions += self.rounds.lost(lost) + self.sources.lost(lost)
         return actions
 

@@ -29,6 +29,8 @@ from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import TypeAlias
 
+from msgspec import structs
+
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.network.messages import (
@@ -48,6 +50,7 @@ from kvstore.network.messages import (
 )
 from kvstore.network.report import Report
 from kvstore.runtime.peer_wait import PeerWait
+from kvstore.runtime.roster import RosterCopy
 from kvstore.runtime.state_machine import SCHEDULER, Action, Adopt, Connect, Send, StateMachine
 from kvstore.runtime.transfer import Transfer
 from kvstore.shared_types import Role
@@ -100,9 +103,7 @@ class Member:
 
     state: where this process stands. rank, job: None and '' until `Start`.
     servers: endpoints of the servers, by rank.
-    gone: who is out, by (role, rank); the scheduler too, once it is lost.
-    ever_lost: ranks of workers that were lost at some time: another process may have their place.
-    entering: ranks of replacement workers that have not pushed yet.
+    roster: this process's copy of the scheduler's table of slots.
     error: why the state is `failed`.
     waiting_text: what the job waits for, for people.
     round: the last round in which this process took part, which it tells when it returns.
@@ -126,9 +127,7 @@ class Member:
     rank: int | None = None
     job: str = ""
     servers: list[str] = field(default_factory=list)
-    gone: dict[tuple[Role, int], Gone] = field(default_factory=dict)
-    ever_lost: set[int] = field(default_factory=set)
-    entering: frozenset[int] = frozenset()
+    roster: RosterCopy = field(default_factory=RosterCopy)
     error: KVStoreError | None = None
     waiting_text: str = ""
     round: int = 0
@@ -165,9 +164,8 @@ class Member:
         return self.rank is not None
 
     @property
-    def leads(self) -> bool:
-        """Whether this worker has the lowest rank of those that take part in rounds."""
-        return all((Role.WORKER, rank) in self.gone or rank in self.entering for rank in range(self.rank or 0))
+    def gone(self) -> dict[tuple[Role, int], Gone]:
+        return {(gone.role, gone.rank): gone for gone in self.roster.gone()}
 
     @property
     def silence_text(self) -> str:
@@ -175,10 +173,6 @@ class Member:
         if self._silence <= 2 * self.config.heartbeat:
             return ""
         return f"the scheduler at {self.scheduler} has been silent for {self._silence:.1f} s"
-
-    def num_dead(self, role: Role | None = None) -> int:
-        """How many processes (of a role) were lost; those that left in good order do not count."""
-        return sum(gone.lost and not gone.vacant and role in (None, gone.role) for gone in self.gone.copy().values())
 
     def take_events(self) -> list[Event]:
         events, self._events = self._events, []
@@ -274,12 +268,11 @@ class Member:
 
     def learn_of(self, gone: Gone) -> None:
         """Record that another process is out. The news may come from a server before the scheduler's roster does."""
-        key = (gone.role, gone.rank)
-        if key != (self.role, self.rank) and (key not in self.gone or self.gone[key].incarnation < gone.incarnation):
-            self.gone[key] = gone
+        if not self._is_self(gone) and self.roster.note_gone(gone):
             self._events.append(gone)
-        if self.gone.get(key) == gone and gone.lost and gone.role is Role.WORKER:
-            self.ever_lost.add(gone.rank)
+
+    def _is_self(self, gone: Gone) -> bool:
+        return (gone.role, gone.rank) == (self.role, self.rank)
 
     def leave(self, now: float) -> list[Action]:
         """Leave in good order; done when `state` is left."""
@@ -302,7 +295,7 @@ class Member:
             num_workers=self.config.num_workers, num_servers=self.config.num_servers,
             chunk_elements=self.config.chunk_elements, pid=self.pid, host=self.host, settings=self.settings,
             job=self.job, round=self.round, incarnation=self.incarnation, trains=self.trains,
-            vacant=[gone for gone in self.gone.values() if gone.vacant],
+            vacant=[gone for gone in self.roster.gone() if gone.vacant],
         )  # fmt: skip
 
     def _begin(self, message: Start) -> list[Action]:
@@ -312,24 +305,19 @@ class Member:
         self.min_workers, self.incarnation = message.min_workers, message.incarnation
         if first or self.returns:
             self._events.append(message)
-        for gone in message.gone:
-            self.learn_of(gone)
+        self._update_roster(message.roster)
         return [Adopt(message.job)]
 
+    def _update_roster(self, roster: Roster) -> None:
+        others = [gone for gone in roster.gone if not self._is_self(gone)]
+        self._events += self.roster.follow(structs.replace(roster, gone=others))
+
     def _read_roster(self, roster: Roster) -> None:
-        self.entering = frozenset(roster.entering)
-        if self.returns or self.min_workers:  # a process that the roster lacks now has returned, or was replaced
-            told = {(gone.role, gone.rank): gone for gone in roster.gone}
-            # The loss of a successor is news, even if no roster in between showed that it had come.
-            self.gone = {
-                key: told[key] if told[key].incarnation == old.incarnation else old
-                for key, old in self.gone.items()
-                if key in told
-            }
-        for gone in roster.gone:
-            if (gone.role, gone.rank) != (self.role, self.rank):
-                self.learn_of(gone)
-            elif self.state is LEAVING and not gone.lost:
+        if self.returns:
+            self.roster.forget_returned(roster)
+        self._update_roster(roster)
+        for gone in filter(self._is_self, roster.gone):
+            if self.state is LEAVING and not gone.lost:
                 self.state = LEFT
             elif gone.lost:
                 text = (
@@ -346,7 +334,7 @@ class Member:
         )
         error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=age, address=self.scheduler)
         if not self._may_return(error):
-            self.gone[Role.SCHEDULER, 0] = Gone(Role.SCHEDULER, 0, True, age)
+            self.roster.note_gone(Gone(Role.SCHEDULER, 0, True, age))
             error = PeerLostError(f"{text}; the job cannot continue without it", **error.facts)
         self.drop_out(error)
 

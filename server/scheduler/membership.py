@@ -224,8 +224,11 @@ class Membership:
         return [Send(process.node, self._roster())]
 
     def _roster(self) -> messages.Roster:
-        entering = [p.rank for p in self.live if p.role is Role.WORKER and p.incarnation and not p.trains]
-        return messages.Roster(gone=list(self.gone.values()), entering=entering)
+        workers = [process for process in self.live if process.role is Role.WORKER]
+        replacements = [messages.Replacement(p.rank, p.incarnation, p.trains) for p in workers if p.incarnation]
+        awaited = self.policy.outlasts and others_may_come(self.gone.values())
+        is_over = self.started and not workers and not awaited and not self.policy.returns
+        return messages.Roster(gone=list(self.gone.values()), replacements=replacements, job_is_over=is_over)
 
     # --- coming ----------------------------------------------------------------------------------------------------
 
@@ -385,7 +388,7 @@ class Membership:
         }
         start = messages.Start(
             job=self.job, rank=process.rank, servers=[servers[rank] for rank in range(len(servers))],
-            min_workers=self.config.min_workers, incarnation=process.incarnation, gone=list(self.gone.values()),
+            min_workers=self.config.min_workers, incarnation=process.incarnation, roster=self._roster(),
         )  # fmt: skip
         return [Send(process.node, start)]
 

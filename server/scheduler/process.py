@@ -35,11 +35,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from enum import StrEnum
 
 from kvstore.network.messages import Gone, ProcessStatus, Register
 from kvstore.network.messages.membership import Activity
 from kvstore.network.report import Report
+from kvstore.runtime.roster import SlotState
 from kvstore.shared_types import Role
 
 
@@ -59,14 +59,7 @@ class Policy:
     resumes: bool = False
 
 
-class State(StrEnum):
-    """Where a process stands. The values appear in `ProcessStatus`."""
-
-    JOINING = "joining"
-    ACTIVE = "active"
-    LEFT = "left"
-    LOST = "lost"
-    VACANT = "vacant"  # see `elastic`
+State = SlotState
 
 
 @dataclass(kw_only=True, eq=False)

@@ -42,13 +42,12 @@ def _(member: Member) -> None:
     assert (member.rank is None) == (member.job == ""), (member.rank, member.job)
     assert member.rank is not None or not member.servers, member.servers
     if member.state in (MemberState.ACTIVE, MemberState.LEAVING):
-        assert (member.role, member.rank) not in member.gone, "goes on although it was removed"
+        assert member.rank not in [gone.rank for gone in member.roster.gone(member.role)], "it was removed"
         if not member.returns:
             assert len(member.servers) == member.config.num_servers
             assert member.wanted_rank in (None, member.rank), f"wanted {member.wanted_rank}, got {member.rank}"
     if member.state is MemberState.JOINING:
         assert member.rank is None or member.returns or member.min_workers
-    assert all(key == (gone.role, gone.rank) for key, gone in member.gone.items())
 
 
 @check.register

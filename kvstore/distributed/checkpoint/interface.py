@@ -131,8 +131,8 @@ class DistCheckpoints(Checkpoints):
 
     def _worker(self) -> WorkerState:
         member, count = self._member, self._config.num_workers
-        gone = {rank for role, rank in dict(member.gone) if role is Role.WORKER} | member.ever_lost
-        live = tuple(rank for rank in range(count) if rank not in gone)
+        slots = {rank: member.roster.worker(rank) for rank in range(count)}
+        live = tuple(rank for rank, slot in slots.items() if slot.in_rounds and slot.incarnation == 0)
         return WorkerState(self._calls, self._settings, self._keys, self.registry, member.rank or 0, count, live)
 
     def _barrier(self) -> None:
@@ -142,7 +142,7 @@ class DistCheckpoints(Checkpoints):
                 f"rank {self._member.rank} is a replacement worker, and cannot take part in save or load: launch the "
                 "job with --checkpoint-dir instead", rank=self._member.rank,
             )  # fmt: skip
-        for process in list(self._member.gone.values()):
+        for process in self._member.roster.gone():
             if process.lost and process.role != Role.WORKER:
                 name = f"server {process.rank}" if process.role == Role.SERVER else "the scheduler"
                 raise PeerLostError(

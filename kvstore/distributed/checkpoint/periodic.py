@@ -123,7 +123,8 @@ class PeriodicWriter:
 
     def _announce(self, number: int, busy: bool) -> None:
         """Tell all workers that a checkpoint follows this step, if this is the lowest live rank."""
-        if not self._machine.member.leads:
+        member = self._machine.member
+        if not member.roster.is_leader(member.rank or 0):
             return
         if busy:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)

@@ -44,6 +44,7 @@ from kvstore.network.messages.membership import (
     Probe,
     Progress,
     Register,
+    Replacement,
     Roster,
     Start,
     Waiting,
@@ -56,7 +57,8 @@ __all__ = [
     "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
     "Assign", "AssignEntry", "Attend", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
     "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "KeyEntry", "Leave", "Message", "Orders", "Piece", "Probe",
-    "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Roster",
+    "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
+    "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
     "Values", "Waiting", "WriteState",
 ]  # fmt: skip

@@ -19,9 +19,11 @@ from kvstore.shared_types import (
 
 
 class Gone(Entry, frozen=True):
-    """A process that is out: `lost` (died, `age` seconds after it was last heard of) or closed in good order.
-    `incarnation`: how many processes had this rank before it. `replaced`: another one is on its way to this rank.
-    `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure."""
+    """A process that is out: it was `lost`, `age` seconds after its last heartbeat, or it closed in good order.
+
+    `incarnation`: how many processes had this rank before it. `replaced`: a launcher is starting a replacement.
+    `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure.
+    """
 
     role: Role
     rank: Rank
@@ -31,6 +33,26 @@ class Gone(Entry, frozen=True):
     incarnation: Count = 0
     replaced: bool = False
     vacant: bool = False
+
+
+class Replacement(Entry, frozen=True):
+    """A live worker that took its slot after the start. `has_entered`: it has pushed, so it takes part in rounds."""
+
+    rank: Rank
+    incarnation: Count
+    has_entered: bool
+
+
+class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
+    """The scheduler's table of slots. A slot that is not listed is held by the process that began the job.
+
+    It is sent on every departure and in answer to every beat, so a lost message does no harm.
+    `job_is_over`: no worker is left and none will come, so the servers leave.
+    """
+
+    gone: list[Gone] = []
+    replacements: list[Replacement] = []
+    job_is_over: bool = False
 
 
 class Register(Tagged, frozen=True, kw_only=True, tag="register"):
@@ -69,8 +91,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     """The receiver is in the job: its rank, and where the servers listen, by rank.
 
     `min_workers`: rounds go on without lost workers while so many take part; 0: they do not. `incarnation`: how many
-    processes
-    had this rank before, and were lost. `gone`: as in `Roster`.
+    processes had this rank before.
 
     A gossip worker also learns how many workers there are now, the `settings` of all (rank 0's), how many rounds have
     begun, and from which worker it gets the model. There is no `source` for rank 0 at the start, nor for a worker that
@@ -86,7 +107,7 @@ class Start(Tagged, frozen=True, kw_only=True, tag="start"):
     source: Peer | None = None
     min_workers: Count = 0
     incarnation: Count = 0
-    gone: list[Gone] = []
+    roster: Roster = field(default_factory=Roster)
 
 
 class Activity(StrEnum):
@@ -107,16 +128,6 @@ class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     activity: Activity = Activity.BUSY
     fingerprints: dict[str, str] = {}
     report: Report | None = None
-
-
-class Roster(Tagged, frozen=True, kw_only=True, tag="roster"):
-    """Who is out. Sent on every change and in answer to every beat, so a lost one does no harm.
-
-    `entering`: replacement workers that have not pushed yet.
-    """
-
-    gone: list[Gone] = []
-    entering: list[Rank] = []
 
 
 class Probe(Tagged, frozen=True, kw_only=True, tag="probe"):

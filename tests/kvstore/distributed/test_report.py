@@ -42,7 +42,7 @@ def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> N
     assert report.sent["none"] == 400 and 1000 <= report.sent["int8"] < 1100
     assert not report.only_zeros
     assert reporter() is None, "reports may take a part of the time only"
-    member.gone[Role.WORKER, 0] = Gone(Role.WORKER, 0, True)
+    member.roster.note_gone(Gone(Role.WORKER, 0, True))
     for pushed in keys:
         push(pushed, 0.0)
     reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member))

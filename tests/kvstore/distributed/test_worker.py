@@ -39,9 +39,9 @@ def lost(role: str, rank: int) -> Failed:
 def test_a_loss_counts_whoever_tells_of_it_first() -> None:
     machine = started()
     machine.receive(server_address(0), lost("worker", 2), (), 1.0)
-    assert machine.member.num_dead() == machine.member.num_dead(Role.WORKER) == 1
+    assert machine.member.roster.num_dead() == machine.member.roster.num_dead(Role.WORKER) == 1
     machine.receive(SCHEDULER, Roster(gone=[Gone(Role.WORKER, 2, True, 2.5)]), (), 1.1)
-    assert machine.member.num_dead() == 1
+    assert machine.member.roster.num_dead() == 1
     check(machine)
 
 
@@ -49,7 +49,7 @@ def test_a_server_cannot_declare_its_worker_dead() -> None:
     machine = started(rank=1)
     machine.receive(server_address(0), lost("worker", 1), (), 1.0)
     machine.receive(server_address(0), lost("wrong role", 1), (), 1.0)
-    assert machine.member.num_dead() == 0 and machine.member.error is None
+    assert machine.member.roster.num_dead() == 0 and machine.member.error is None
     check(machine)
 
 

@@ -167,8 +167,12 @@ def test_each_peer_is_told_once() -> None:
     member.receive(Roster(gone=[LOST_SERVER, left]), 2.0)
     member.receive(Roster(gone=[LOST_SERVER]), 3.0)  # overtaken, takes nothing back
     assert member.take_events() == [LOST_SERVER, left]
-    assert member.gone == {(Role.SERVER, 0): LOST_SERVER, (Role.WORKER, 0): left}
-    assert (member.num_dead(), member.num_dead(Role.SERVER), member.num_dead(Role.WORKER)) == (1, 1, 0)
+    assert member.roster.gone() == [LOST_SERVER, left]
+    assert (member.roster.num_dead(), member.roster.num_dead(Role.SERVER), member.roster.num_dead(Role.WORKER)) == (
+        1,
+        1,
+        0,
+    )
     assert member.state is MemberState.ACTIVE
 
 
@@ -181,7 +185,7 @@ def test_silent_scheduler_is_lost() -> None:
     assert isinstance(error, PeerLostError)
     assert (error.role, error.rank, error.age) == ("scheduler", 0, 5.5)
     assert "tcp://10.0.0.1:9000" in error.text
-    assert member.num_dead(Role.SCHEDULER) == 1
+    assert member.roster.num_dead(Role.SCHEDULER) == 1
 
 
 def test_any_message_keeps_the_scheduler_alive() -> None:

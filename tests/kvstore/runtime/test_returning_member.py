@@ -110,9 +110,9 @@ def test_it_learns_who_is_out() -> None:
     worker.receive(
         Roster(gone=[Gone(Role.WORKER, 1, True), Gone(Role.WORKER, 2, True), Gone(Role.SERVER, 0, True)]), 101.0
     )
-    assert list(worker.gone) == [(Role.WORKER, 1), (Role.SERVER, 0)], "itself excepted"
+    assert worker.roster.gone() == [Gone(Role.WORKER, 1, True), Gone(Role.SERVER, 0, True)], "itself excepted"
     worker.receive(Roster(gone=[Gone(Role.WORKER, 3, True)]), 102.0)
-    assert list(worker.gone) == [(Role.WORKER, 3)], "the others are back"
+    assert worker.roster.gone() == [Gone(Role.WORKER, 3, True)], "the others are back"
 
 
 @pytest.mark.parametrize("answered", [True, False])

@@ -30,7 +30,11 @@ def member(cluster, worker):
 
 
 def absent(cluster, worker):
-    return sorted(rank for _, rank in member(cluster, worker).gone)
+    return sorted(gone.rank for gone in member(cluster, worker).roster.gone())
+
+
+def leads(cluster, worker):
+    return member(cluster, worker).roster.is_leader(worker.rank)
 
 
 def admit(cluster, rank, name="joiner"):
@@ -54,7 +58,7 @@ def vacate(cluster, worker):
 def test_nothing_waits_for_vacant_slots_and_they_are_not_dead(make_cluster):
     cluster = elastic(make_cluster)
     cluster.wait([worker.barrier(1) for worker in cluster.workers], 1.0)
-    assert (absent(cluster, cluster.workers[0]), member(cluster, cluster.workers[0]).num_dead()) == ([2, 3], 0)
+    assert (absent(cluster, cluster.workers[0]), member(cluster, cluster.workers[0]).roster.num_dead()) == ([2, 3], 0)
 
 
 def test_job_grows_shrinks_at_once_in_mid_round_and_reuses_the_slot(make_cluster):
@@ -65,7 +69,7 @@ def test_job_grows_shrinks_at_once_in_mid_round_and_reuses_the_slot(make_cluster
     pulls = push_and_pull(cluster.workers)
     vacate(cluster, joiner)
     assert sums(cluster, pulls, 0.5) == [{3.0}] * 2
-    assert member(cluster, cluster.workers[0]).num_dead() == 0
+    assert member(cluster, cluster.workers[0]).roster.num_dead() == 0
     second = join(cluster, 3, "second")
     assert member(cluster, second).incarnation == 2
     assert sums(cluster, push_and_pull([*cluster.workers, second])) == [{11.0}] * 3
@@ -85,10 +89,10 @@ def test_joiner_leads_only_after_its_first_push(make_cluster):
     vacate(cluster, cluster.workers[0])
     joiner, other = join(cluster, 0), cluster.workers[1]
     cluster.simulator.run(2.0)
-    assert member(cluster, other).leads
+    assert leads(cluster, other)
     sums(cluster, push_and_pull([joiner, other]))
     cluster.simulator.run(2.0)
-    assert member(cluster, joiner).leads and not member(cluster, other).leads
+    assert leads(cluster, joiner) and not leads(cluster, other)
 
 
 def test_rounds_wait_below_the_minimum_for_longer_than_the_timeout(make_cluster, caplog):

@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 from kvstore.distributed.checkpoint.server_state import read_states
-from kvstore.shared_types import Role
 
 MakeCluster = Callable[..., Any]
 
@@ -40,7 +39,7 @@ def half_a_round(make_cluster: MakeCluster, **settings: Any) -> Any:
     cluster.simulator.kill("worker-2")
     cluster.wait([cluster.workers[0].push("w", np.full(640, 10, np.float32))])
     member = cluster.simulator.machine("server-0").member
-    cluster.run_until(lambda: (Role.WORKER, 2) in member.gone, 20.0, "the news")
+    cluster.run_until(lambda: member.roster.worker(2).gone, 20.0, "the news")
     cluster.simulator.run(2.0)
     assert 2 <= arrived() <= 10
     return cluster

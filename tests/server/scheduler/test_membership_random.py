@@ -142,7 +142,12 @@ def test_random_life(seed: int) -> None:
     expected = {(cluster.participants[victim].member.role, cluster.participants[victim].member.rank)}
     survivors = [participant for name, participant in cluster.participants.items() if name != victim]
     simulator.run_until(
-        lambda: all(set(participant.member.gone) == expected for participant in survivors), limit, f"news of {way}"
+        lambda: all(
+            {(gone.role, gone.rank) for gone in participant.member.roster.gone()} == expected
+            for participant in survivors
+        ),
+        limit,
+        f"news of {way}",
     )
     if victim in workers:
         outcome = "PeerLeftError" if way == "leave" else "PeerLostError"

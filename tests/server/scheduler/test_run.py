@@ -166,9 +166,9 @@ def test_stopped_worker_is_lost_and_told_when_it_wakes(
     rank = int(read_line(victim))
     victim.send_signal(signal.SIGSTOP)
     stopped = time.monotonic()
-    run_until(participants, lambda: all(member.num_dead(Role.WORKER) == 1 for member in members))
+    run_until(participants, lambda: all(member.roster.num_dead(Role.WORKER) == 1 for member in members))
     assert time.monotonic() - stopped < 15.0  # dead_after is 2 s; the exact bound is shown on simulated time
-    gone = members[0].gone[Role.WORKER, rank]
+    gone = members[0].roster.worker(rank).gone
     assert gone.lost
     assert gone.age >= 2.0
     victim.send_signal(signal.SIGCONT)
@@ -184,8 +184,8 @@ def test_worker_that_holds_pythons_lock_is_not_lost(
     run_until(participants, lambda: all(member.state is MemberState.ACTIVE for member in members))
     read_line(busy)  # from here on it holds the lock for twice dead_after
     began = time.monotonic()
-    run_until(participants, lambda: time.monotonic() - began > 4.5 or bool(members[0].gone))
-    assert members[0].gone == {}
+    run_until(participants, lambda: time.monotonic() - began > 4.5 or bool(members[0].roster.gone()))
+    assert members[0].roster.gone() == []
     assert read_line(busy) == "active"
 
 
@@ -196,8 +196,8 @@ def test_launcher_report_reaches_everybody(
     members = join(participants, port, 1, Role.WORKER, Role.SERVER)
     run_until(participants, lambda: all(member.state is MemberState.ACTIVE for member in members))
     participants[0].loop.perform([Send(SCHEDULER, Exited(role=Role.SERVER, rank=0, code=-9))])
-    run_until(participants, lambda: members[0].num_dead() == 1 and members[1].error is not None)
-    assert members[0].gone[Role.SERVER, 0].exit_code == -9
+    run_until(participants, lambda: members[0].roster.num_dead() == 1 and members[1].error is not None)
+    assert [(gone.rank, gone.exit_code) for gone in members[0].roster.gone(Role.SERVER)] == [(0, -9)]
 
 
 def test_nobody_listens(participants: list[Participant]) -> None:

@@ -1,0 +1,132 @@
+"""A process's copy of the scheduler's roster (`server/scheduler/roster.py`): which process holds each slot. Pure.
+
+News also arrives by other routes, before the scheduler's message or while the scheduler is down: a server sees a
+replacement's first request, and a worker sees a server's error. So a slot only moves forward, in this order, and older
+news changes nothing:
+
+    incarnation 0, out, incarnation 1 entering, incarnation 1 in the rounds, out, incarnation 2 entering, ...
+
+The exception is a gossip job, in which a lost worker returns as the same incarnation.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from kvstore.network.messages import Gone, Replacement, Roster
+from kvstore.shared_types import Role
+
+
+class SlotState(StrEnum):
+    """The state of a slot, which is a role and a rank. The values appear in `ProcessStatus`."""
+
+    VACANT = "vacant"  # never taken, or given up on purpose
+    JOINING = "joining"  # reserved by a process that waits for the start
+    ACTIVE = "active"
+    LEFT = "left"  # its process has finished
+    LOST = "lost"
+
+
+@dataclass(frozen=True)
+class KnownSlot:
+    """The latest news of one slot. The defaults describe the process that began the job.
+
+    Attributes:
+        incarnation: how many processes had the slot before its latest one.
+        has_entered: that process takes part in rounds. A replacement worker does not while it catches up.
+        gone: how that process went out; None while it is in the job.
+    """
+
+    incarnation: int = 0
+    has_entered: bool = True
+    gone: Gone | None = None
+
+    @property
+    def state(self) -> SlotState:
+        if self.gone is None:
+            return SlotState.ACTIVE
+        if self.gone.vacant:
+            return SlotState.VACANT
+        if self.gone.lost:
+            return SlotState.LOST
+        return SlotState.LEFT
+
+    @property
+    def in_rounds(self) -> bool:
+        return self.gone is None and self.has_entered
+
+
+class RosterCopy:
+    """One thread updates it, and any thread may read it.
+
+    Attributes:
+        job_is_over: the scheduler has said that no worker is left, and that none will come.
+    """
+
+    def __init__(self) -> None:
+        self.job_is_over = False
+        self._slots: dict[tuple[Role, int], KnownSlot] = {}
+
+    def worker(self, rank: int) -> KnownSlot:
+        return self._slots.get((Role.WORKER, rank), KnownSlot())
+
+    def gone(self, role: Role | None = None) -> list[Gone]:
+        """Return the processes (of a role) that are out. The scheduler is among them once it is lost."""
+        departures = [slot.gone for slot in self._slots.copy().values() if slot.gone is not None]
+        return [gone for gone in departures if role in (None, gone.role)]
+
+    def num_dead(self, role: Role | None = None) -> int:
+        """Return how many processes (of a role) were lost. Finished processes and vacant slots do not count."""
+        return sum(gone.lost and not gone.vacant for gone in self.gone(role))
+
+    def is_leader(self, rank: int) -> bool:
+        """Return whether no worker of a lower rank takes part in rounds."""
+        return not any(self.worker(lower).in_rounds for lower in range(rank))
+
+    def note_gone(self, gone: Gone) -> bool:
+        """Record that a process is out, and return whether that is news."""
+        known = self._slots.get((gone.role, gone.rank), KnownSlot())
+        if gone.incarnation < known.incarnation:
+            return False
+        if gone.incarnation == known.incarnation and known.gone is not None:
+            return False
+        self._set_gone(gone)
+        return True
+
+    def note_replacement(self, rank: int, incarnation: int, has_entered: bool = False) -> None:
+        """Record that a later incarnation holds a worker's slot, or that it has entered the rounds."""
+        known = self.worker(rank)
+        if incarnation > known.incarnation:
+            self._slots[Role.WORKER, rank] = KnownSlot(incarnation, has_entered)
+        elif incarnation == known.incarnation and has_entered and known.gone is None:
+            self._slots[Role.WORKER, rank] = replace(known, has_entered=True)
+
+    def follow(self, roster: Roster) -> list[Gone]:
+        """Apply a message of the scheduler, and return the departures that are news."""
+        self.job_is_over = roster.job_is_over
+        for worker in roster.replacements:
+            self.note_replacement(worker.rank, worker.incarnation, worker.has_entered)
+        news = []
+        for gone in roster.gone:
+            if self.note_gone(gone):
+                news.append(gone)
+            elif gone.incarnation == self._slots[gone.role, gone.rank].incarnation:
+                self._set_gone(gone)  # the details may have changed: a slot that was left becomes vacant
+        return news
+
+    def forget_returned(self, roster: Roster) -> None:
+        """In a gossip job, count every process that the scheduler does not list as being back."""
+        listed = {(gone.role, gone.rank) for gone in roster.gone}
+        self._slots = {key: slot for key, slot in self._slots.items() if key in listed}
+
+    def as_message(self) -> Roster:
+        """Return this copy, from which a restarted scheduler rebuilds its roster."""
+        replacements = []
+        for (_, rank), slot in self._slots.items():
+            if slot.gone is None:
+                replacements.append(Replacement(rank, slot.incarnation, slot.has_entered))
+        return Roster(gone=self.gone(), replacements=replacements)
+
+    def _set_gone(self, gone: Gone) -> None:
+        self._slots[gone.role, gone.rank] = KnownSlot(gone.incarnation, has_entered=False, gone=gone)
