@@ -25,8 +25,8 @@ MAX_ENTRIES = 1024
 """Chunks or keys in one message, well within what a receiver accepts (`Limits`)."""
 
 
-BEGIN_ANEW = 3
-"""Exit code of a scheduler whose job lost a worker that no other can replace: see `Membership.begins_anew`."""
+MUST_RESTART = 3
+"""Exit code of a scheduler whose job lost a worker that no other can replace, so that the whole job must restart."""
 
 
 class Role(StrEnum):

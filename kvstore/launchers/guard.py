@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 MARK = "KVSTORE_JOB"
-GUEST_MARK = f"GUEST_OF_{MARK}"
+REMOTE_MARK = f"GUEST_OF_{MARK}"
 """Marks what `kvstore-server join` starts, without setting a job id. A search for `MARK` matches this suffix too."""
 DONE = "done"
 _PROC = Path("/proc")

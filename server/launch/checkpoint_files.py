@@ -1,7 +1,7 @@
 """Brings the checkpoint that a job resumes from to worker 0, which restores it, if that runs on another machine.
 
-The launcher lists the files in its `Orders`. `join` asks for their pieces by number, so it can read nothing else, and
-puts them into a temporary directory before it starts the worker.
+The launcher lists the files in its `JoinAssignment`. `join` asks for their pieces by number, so it can read
+nothing else, and puts them into a temporary directory before it starts the worker.
 """
 
 from __future__ import annotations

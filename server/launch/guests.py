@@ -1,8 +1,8 @@
 """The launcher's side of workers on other machines. Each is run by a guest: a process of `kvstore-server join`.
 
 Guests connect to the launcher, since it alone outlasts a job that starts again. Several times a second they tell it how
-their worker is (`Attend`), and hear what should run (`Orders`). Both messages say how things are and not what has
-changed, so a lost one does no harm. `Guests` decides and is pure; `Reception` has the socket.
+their worker is (`JoinHeartbeat`), and hear what should run (`JoinAssignment`). Both messages are idempotent.
+`Guests` decides and is pure; `Reception` has the socket.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from kvstore.config import ENVIRONMENT, Config
 from kvstore.errors import ProtocolError
 from kvstore.launchers.machine import free_local_rank, this_machine
 from kvstore.network.addresses import join_tcp, split_tcp
-from kvstore.network.messages import Attend, Orders
+from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.wire import Wire
 from kvstore.runtime.member import silence_limit
+from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.checkpoint_files import WINDOW, files_to_resume, read_piece
 from kvstore.server.launch.plan import Plan
 from kvstore.server.observe.web import LOOPBACK
-from kvstore.server.scheduler.process import State
 
 LAUNCHER_ROUTE = "launcher"  # the reception's name at the gateway
 FAREWELL = 1.0  # seconds that guests get to confirm that the job is over, when the launcher is in a hurry
@@ -50,7 +50,7 @@ class Guest:
     during this run it was silent for long enough that its worker's connections were dropped.
     """
 
-    orders: Orders
+    orders: JoinAssignment
     machine: str = ""
     rank: int | None = None
     local_rank: int = 0
@@ -117,10 +117,12 @@ class Guests:
                 self.start(guest)
 
     def follow_slots(self, states: Mapping[int, str], local: Collection[int]) -> None:
-        """Act on the `State` of an elastic job's slots. `local`: the ranks of the launcher's workers that run."""
-        self._closed -= {rank for rank, state in states.items() if state in (State.VACANT, State.LOST)} - set(local)
+        """Act on the `SlotState` of an elastic job's slots. `local`: the ranks of the launcher's workers that run."""
+        self._closed -= {rank for rank, state in states.items() if state in (SlotState.VACANT, SlotState.LOST)} - set(
+            local
+        )
         present = sorted(self.present, key=lambda guest: guest.rank or 0)
-        if self._plan and states.get(0) == State.JOINING and 0 not in self._closed and present and present[0].rank:
+        if self._plan and states.get(0) == SlotState.JOINING and 0 not in self._closed and present and present[0].rank:
             self._unplace(0)
             self._departed += [0, present[-1].rank or 0]
             present[-1].rank = 0
@@ -129,8 +131,8 @@ class Guests:
     def turn_away(self, states: Mapping[int, str]) -> None:
         """An elastic job has finished: end the workers that were still starting, and send the spares home."""
         for guest in self.by_node.values():
-            if guest.orders.code is None and (guest.rank is None or states.get(guest.rank) != State.LEFT):
-                guest.rank, guest.orders = None, Orders(code=0, text=TOO_LATE)
+            if guest.orders.code is None and (guest.rank is None or states.get(guest.rank) != SlotState.LEFT):
+                guest.rank, guest.orders = None, JoinAssignment(code=0, text=TOO_LATE)
 
     def start(self, guest: Guest, text: str = "") -> None:
         """Let a guest start its worker."""
@@ -139,7 +141,7 @@ class Guests:
         guest.was_cut_off = False
         self.interrupted.discard(guest.rank)
         resume = plan.env.get(ENVIRONMENT["resume"], "")
-        guest.orders = Orders(
+        guest.orders = JoinAssignment(
             run=next(self._runs), rank=guest.rank if guest.rank < plan.workers else None, resume=resume, text=text,
             files=self.files if guest.rank == 0 else [], local_rank=guest.local_rank,
         )  # fmt: skip
@@ -154,25 +156,25 @@ class Guests:
         """Free a rank at once, because its guest is known to have died."""
         for guest in self.by_node.values():
             if guest.orders.rank == rank:
-                guest.rank, guest.orders, guest.silence = None, Orders(code=1), math.inf
+                guest.rank, guest.orders, guest.silence = None, JoinAssignment(code=1), math.inf
 
     def halt(self, **fields: object) -> None:
-        """Start no more workers, and change these fields of everybody's `Orders`."""
+        """Start no more workers, and change these fields of everybody's `JoinAssignment`."""
         self._plan = None
         for guest in self.by_node.values():
             if guest.orders.code is None:
                 guest.orders = structs.replace(guest.orders, **fields)
 
-    def hear(self, node: str, message: Attend) -> Guest | None:
+    def hear(self, node: str, message: JoinHeartbeat) -> Guest | None:
         """Take the message of a guest; return the guest if it is news that its worker has ended."""
-        guest = self.by_node.setdefault(node, Guest(Orders(), message.machine))
+        guest = self.by_node.setdefault(node, Guest(JoinAssignment(), message.machine))
         if guest.silence > SILENT and guest.rank is not None:
             self._news.append(f"{guest} is back after {guest.silence:.0f} s")
         guest.silence = 0.0
         if message.interrupted and guest.rank is not None and self._plan and self._plan.is_elastic:
             self._news.append(f"{guest} has left")
             self._departed.append(guest.rank)
-            guest.rank, guest.orders = None, Orders(code=0)
+            guest.rank, guest.orders = None, JoinAssignment(code=0)
         elif message.interrupted and guest.rank is not None and guest.rank not in self.interrupted:
             self.interrupted.add(guest.rank)
             self._news.append(f"{guest} is being stopped by Ctrl-C or a signal on its machine")
@@ -195,7 +197,7 @@ class Guests:
                 self._news.append(f"{guest} has not responded for {SILENT:g} s: its link or its machine is down")
             guest.was_cut_off |= guest.silence > self._dead_after / 2
 
-    def _place(self, guest: Guest, plan: Plan, asked: Attend) -> None:
+    def _place(self, guest: Guest, plan: Plan, asked: JoinHeartbeat) -> None:
         """Give a guest a free rank, or else that of a silent one. A gossip job takes any number of workers."""
         holders = {other.rank: other for other in self.by_node.values()}
         first = 0 if plan.is_elastic else plan.workers - plan.elsewhere
@@ -218,10 +220,10 @@ class Guests:
                 guest.rank, guest.orders = None, self._spare_orders
 
     @property
-    def _spare_orders(self) -> Orders:
+    def _spare_orders(self) -> JoinAssignment:
         if self._plan and self._plan.is_elastic:
-            return Orders(text=NO_SLOT.format(self._plan.workers))
-        return Orders(text=NO_PLACE.format(self._dead_after))
+            return JoinAssignment(text=NO_SLOT.format(self._plan.workers))
+        return JoinAssignment(text=NO_PLACE.format(self._dead_after))
 
 
 class Reception:
@@ -236,7 +238,7 @@ class Reception:
         self.port = int(split_tcp(self._transport.bind(join_tcp(LOOPBACK, "0")))[1])
         self._looked = time.monotonic()
 
-    def receive(self, seconds: float = 0.0) -> list[tuple[Guest, Attend]]:
+    def receive(self, seconds: float = 0.0) -> list[tuple[Guest, JoinHeartbeat]]:
         """Answer all who have called; return those whose worker has ended, and what they said."""
         now, ends = time.monotonic(), []
         self.guests.tick(now - self._looked)
@@ -245,9 +247,9 @@ class Reception:
             for node, frames in arrived:
                 with suppress(ProtocolError):
                     message, _ = self._wire.decode(frames)
-                    if isinstance(message, Attend) and (guest := self.guests.hear(node, message)):
+                    if isinstance(message, JoinHeartbeat) and (guest := self.guests.hear(node, message)):
                         ends.append((guest, message))
-                    if isinstance(message, Attend) and message.pieces:
+                    if isinstance(message, JoinHeartbeat) and message.pieces:
                         self._send_pieces(node, message)
                 self._tell(node)
         return ends
@@ -259,7 +261,7 @@ class Reception:
             self._tell(node)
 
     def end(self, code: int, text: str, hurries: Callable[[], bool], say: Callable[[str], None]) -> None:
-        """Tell all guests that the job is over: see `Orders`. Wait out an outage, unless the launcher `hurries`."""
+        """Announce that the job is over. Wait out an outage, unless the launcher `hurries`."""
         deadline = time.monotonic() + FAREWELL
         self.halt(code=code, text=text)
         while self.guests.responding and not (hurries() and time.monotonic() > deadline):
@@ -271,7 +273,7 @@ class Reception:
     def close(self) -> None:
         self._transport.close()
 
-    def _send_pieces(self, node: str, message: Attend) -> None:
+    def _send_pieces(self, node: str, message: JoinHeartbeat) -> None:
         guest = self.guests.by_node.get(node)
         if guest is None or guest.orders.run != message.run:
             return
@@ -281,7 +283,7 @@ class Reception:
             except (IndexError, OSError) as error:
                 guest.rank, guest.orders = (
                     None,
-                    Orders(code=1, text=f"the launcher cannot read its checkpoint: {error}"),
+                    JoinAssignment(code=1, text=f"the launcher cannot read its checkpoint: {error}"),
                 )
                 return
             self._transport.send(node, self._wire.encode(structs.replace(guest.orders, piece=piece), [data]))

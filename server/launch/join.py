@@ -15,7 +15,7 @@ from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
 from kvstore.launchers.machine import this_machine
 from kvstore.network.addresses import is_loopback, join_gateway
-from kvstore.network.messages import Attend, Orders
+from kvstore.network.messages import JoinAssignment, JoinHeartbeat
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.member import silence_limit
@@ -64,7 +64,7 @@ class _Join:
         self.address = join_address(self.config.root_uri, self.config.root_port)
         self.transport, self.wire = ZmqTransport(self.config), Wire()
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
-        self.orders = Orders()
+        self.orders = JoinAssignment()
         self.child: subprocess.Popen[bytes] | None = None
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.display = TransferDisplay(self.config.progress)
@@ -113,7 +113,7 @@ class _Join:
 
     def _attend(self, leaves: bool = False) -> None:
         self.attended = time.monotonic()
-        message = Attend(
+        message = JoinHeartbeat(
             run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
             round_trip=self.transport.link(LAUNCHER).round_trip, interrupted=self.interrupted,
             rank=self.config.worker_id, local_rank=self.config.local_rank,
@@ -121,18 +121,18 @@ class _Join:
         )  # fmt: skip
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
-    def _receive(self) -> list[Orders]:
+    def _receive(self) -> list[JoinAssignment]:
         """Wait briefly for the launcher's answers, and store the pieces of a checkpoint that come with them."""
         answers = []
         for _, frames in self.transport.receive(TICK):
             answer, data = self.wire.decode(frames)
-            if isinstance(answer, Orders):
+            if isinstance(answer, JoinAssignment):
                 answers.append(answer)
                 if self.download and data and answer.piece is not None and answer.run == self.orders.run:
                     self.download.add(answer.piece, data[0], time.monotonic())
         return answers
 
-    def _follow(self, orders: Orders) -> None:
+    def _follow(self, orders: JoinAssignment) -> None:
         before, self.orders = self.orders, orders
         if orders.signal and not before.signal:
             self._signal(orders.signal)
@@ -238,9 +238,9 @@ class _Join:
         if self.child is not None and self._runs:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
-    def _start_worker(self, orders: Orders, resume: str) -> None:
+    def _start_worker(self, orders: JoinAssignment, resume: str) -> None:
         variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=resume)
-        variables |= {**self.gpus.of_worker(orders.local_rank), guard.GUEST_MARK: self.mark}
+        variables |= {**self.gpus.of_worker(orders.local_rank), guard.REMOTE_MARK: self.mark}
         _say(
             "starting an additional worker"
             if orders.rank is None

@@ -14,7 +14,7 @@ process takes the place of the one that failed, `restarts` times in all; then th
 
 When a process is lost that no other can replace, a job whose servers write snapshots is ended at once, and the launcher
 starts all of it again from the last snapshot. That is one of the `restarts` too. The job is also started again, even
-without snapshots, when the scheduler says that a lost worker cannot be replaced (`BEGIN_ANEW`).
+without snapshots, when the scheduler says that a lost worker cannot be replaced (`MUST_RESTART`).
 
 The scheduler of a job with servers can be replaced, since the new one learns its state from the servers and workers.
 
@@ -35,11 +35,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from kvstore.network.messages import Exited, ProcessStatus
+from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.process import STOPPED
-from kvstore.server.scheduler.process import State, listed
-from kvstore.shared_types import BEGIN_ANEW, Role
+from kvstore.server.scheduler.process import listed
+from kvstore.shared_types import MUST_RESTART, Role
 
 WRONG_SETTINGS = 2
 """Exit code of a server or scheduler that did not like its options or settings: another one would not either."""
@@ -111,7 +112,7 @@ class Supervision:
     finished: the ranks of remote workers that took part and exited with code 0.
     departed: the ranks that workers of an elastic job have given up.
     guests_ended: the launcher started all remote workers itself, and none is left.
-    outcome: the `State` of each worker, once the scheduler has ended because none is in the job any more.
+    outcome: the `SlotState` of each worker, once the scheduler has ended because none is in the job any more.
     lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
     lost_workers: the host of each worker that the scheduler had given up while the job ran, by rank.
     cut_short: the job did not run to its end, so workers on other machines have to be stopped too.
@@ -186,7 +187,7 @@ class Supervision:
         return self._all_workers_lost() and (bool(self.lost_servers) or waited_for_guests)
 
     def _all_workers_lost(self) -> bool:
-        return bool(self.outcome and set(self.outcome.values()) <= {State.LOST, State.VACANT})
+        return bool(self.outcome and set(self.outcome.values()) <= {SlotState.LOST, SlotState.VACANT})
 
     def failed_elsewhere(
         self,
@@ -232,7 +233,7 @@ class Supervision:
 
     def hear_status(self, processes: Sequence[ProcessStatus]) -> None:
         """Note whom the scheduler has given up. Workers that fail because the job is being stopped do not count."""
-        lost = [process for process in processes if process.state == State.LOST]
+        lost = [process for process in processes if process.state == SlotState.LOST]
         self.lost_servers = [Process(process.role, process.rank) for process in lost if process.role is Role.SERVER]
         if not self.cut_short:
             self.lost_workers = {process.rank: process.host for process in lost if process.role is Role.WORKER}
@@ -268,7 +269,7 @@ class Supervision:
             text = f"{', '.join(map(str, suspended))} was suspended by a signal; then {text}"
         elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
             text = f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
-        if (process.role, code) == (Role.SCHEDULER, BEGIN_ANEW):
+        if (process.role, code) == (Role.SCHEDULER, MUST_RESTART):
             text = "a lost worker cannot be replaced"
             if 0 in self.departed:  # leaving uses up no restart
                 self.again = True
@@ -283,11 +284,11 @@ class Supervision:
         if halts and self.restarts and self._is_replaceable_scheduler(process, code):
             return self._replace(process, text)
         if halts:  # refund the restarts just spent on workers: they belong to this failure, which costs only one
-            self.restarts += sum(now - at <= QUIET or code == BEGIN_ANEW for at in self.replaced)
+            self.restarts += sum(now - at <= QUIET or code == MUST_RESTART for at in self.replaced)
         if self.plan.share is not None:
             self._stop(text, exit_code, now, self.plan.grace + self.plan.notice)
             return [Say(text + self._external_advice(process, code) * halts)]
-        if halts and self.restarts and (self.plan.snapshots or code == BEGIN_ANEW):
+        if halts and self.restarts and (self.plan.snapshots or code == MUST_RESTART):
             self.again, self.restarts = True, self.restarts - 1
             self._stop(text, exit_code, now, 0.0)
             return [Say(f"{text}; restarting the job")]
@@ -306,7 +307,7 @@ class Supervision:
     def _is_replaceable_scheduler(self, process: Process, code: int) -> bool:
         """Whether it is the scheduler of a job with servers, and a replacement would not end for the same reason."""
         has_servers = any(other.role is Role.SERVER for other in self.alive)
-        return process.role is Role.SCHEDULER and has_servers and code not in (0, BEGIN_ANEW, WRONG_SETTINGS)
+        return process.role is Role.SCHEDULER and has_servers and code not in (0, MUST_RESTART, WRONG_SETTINGS)
 
     @property
     def _used_up(self) -> str:
@@ -319,7 +320,7 @@ class Supervision:
             return ""  # a gossip job has no snapshots: each worker holds a whole model
         if self._used_up:
             return self._used_up
-        if process.role is Role.SCHEDULER and code not in (0, BEGIN_ANEW):
+        if process.role is Role.SCHEDULER and code not in (0, MUST_RESTART):
             return ". With --max-restarts N, it is replaced while training continues"
         if self.plan.snapshots:
             return ". With --max-restarts N, the job resumes from its last checkpoint automatically"
@@ -328,7 +329,7 @@ class Supervision:
     def _external_advice(self, process: Process, code: int) -> str:
         if self.plan.gossip:
             return ""
-        if process.role is Role.SCHEDULER and code not in (0, BEGIN_ANEW):
+        if process.role is Role.SCHEDULER and code not in (0, MUST_RESTART):
             used_up = f". It has been replaced {self.plan.restarts} times" if self.plan.restarts else ""
             return used_up or ". With KVSTORE_MAX_RESTARTS=N, it is replaced while training continues"
         if self.plan.snapshots:

@@ -33,7 +33,8 @@ from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
 from kvstore.launchers.supervised import Answer
 from kvstore.network.addresses import scheduler_endpoint
-from kvstore.network.messages import Attend, Exited
+from kvstore.network.messages import Exited, JoinHeartbeat
+from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.guests import Guest, Guests
 from kvstore.server.launch.output import Lines, Process, Sink, prefix
@@ -41,9 +42,8 @@ from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
 from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals
-from kvstore.server.scheduler.process import State
 from kvstore.server.tables import remark
-from kvstore.shared_types import BEGIN_ANEW, Failure, Role
+from kvstore.shared_types import MUST_RESTART, Failure, Role
 
 if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers
@@ -330,8 +330,8 @@ class _Launch:
             self._remove_route(process)
             if (process, code) == (SCHEDULER, 0):
                 self._states()  # it may have given up processes that have not ended
-            left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == State.LEFT
-            if self.plan.is_elastic and process.role is Role.WORKER and self._states().get(0) == State.JOINING:
+            left = code != 0 and process.role is Role.WORKER and self._states().get(process.rank) == SlotState.LEFT
+            if self.plan.is_elastic and process.role is Role.WORKER and self._states().get(0) == SlotState.JOINING:
                 self.supervision.exited_before_start(process, code, now)
             self._act(self.supervision.exited(process, code, now, self._suspended(), left))
         if self.reception:
@@ -380,17 +380,17 @@ class _Launch:
         with suppress(OSError):  # it has died, which `_hear_adapter` sees
             adapter.send_bytes(msgspec.json.encode(Answer(settings, failure)))
 
-    def _ended_elsewhere(self, guests: Guests, guest: Guest, told: Attend, now: float) -> None:
+    def _ended_elsewhere(self, guests: Guests, guest: Guest, told: JoinHeartbeat, now: float) -> None:
         if guest.rank is None or self.supervision.again:
             return
         process, state = Process(Role.WORKER, guest.rank), self._states().get(guest.rank)
-        if exit_code(self.children[SCHEDULER]) == BEGIN_ANEW:  # the worker may have failed only for that reason
+        if exit_code(self.children[SCHEDULER]) == MUST_RESTART:  # the worker may have failed only for that reason
             return
         # A failure before the job's first start only makes room for another attempt, as after a misspelt command.
-        took_part = state != State.JOINING or self.supervision.restarts < self.plan.restarts
-        took_part &= state != State.VACANT
+        took_part = state != SlotState.JOINING or self.supervision.restarts < self.plan.restarts
+        took_part &= state != SlotState.VACANT
         if told.code:
-            replaceable = took_part and state != State.LEFT and not told.leaves
+            replaceable = took_part and state != SlotState.LEFT and not told.leaves
             actions = self.supervision.failed_elsewhere(
                 process, told.code, now, self._suspended(), replaceable=replaceable, was_cut_off=guest.was_cut_off
             )
@@ -404,10 +404,10 @@ class _Launch:
         elif took_part:
             self.supervision.finished.add(guest.rank)
         # A guest whose worker finished well stays while restarts are left: the whole job may yet start again.
-        may_start_again = state == State.LEFT and not told.code and self.supervision.restarts
+        may_start_again = state == SlotState.LEFT and not told.code and self.supervision.restarts
         may_start_again = may_start_again and not self.plan.is_elastic
         if not may_start_again and not self.supervision.cut_short:
-            guests.dismiss(guest, vacant=not took_part or (self.plan.outlasts and state != State.LEFT))
+            guests.dismiss(guest, vacant=not took_part or (self.plan.outlasts and state != SlotState.LEFT))
             if self.ssh is not None:
                 self._act(self.ssh.dismissed(self.supervision, process.rank, told.code or 0, state, now))
 
@@ -419,7 +419,7 @@ class _Launch:
             self._act(self.supervision.signalled(self.signals.pop(0), time.monotonic()))
 
     def _states(self) -> dict[int, str]:
-        """Ask the scheduler for the `State` of each worker, by rank.
+        """Ask the scheduler for the `SlotState` of each worker, by rank.
 
         Notes which servers it has given up and, if this is its final status before it exits, the outcome of the job.
         """
@@ -427,9 +427,9 @@ class _Launch:
         while self.link and runs and time.monotonic() < deadline:
             runs = not self.plan.has_scheduler or exit_code(self.children[SCHEDULER]) is None
             if (status := self.link.ask(TICK)) is not None:
-                if all(p.state == State.JOINING for p in status.processes):
+                if all(p.state == SlotState.JOINING for p in status.processes):
                     is_replaced = self.job_started and self.plan.is_elastic  # the scheduler, which knows nobody yet
-                    return {} if is_replaced else dict.fromkeys(range(self.plan.workers), State.JOINING)
+                    return {} if is_replaced else dict.fromkeys(range(self.plan.workers), SlotState.JOINING)
                 self.job_started = True
                 states = {p.rank: p.state for p in status.processes if p.role is Role.WORKER}
                 self.supervision.outcome = states if self.link.last_status else None

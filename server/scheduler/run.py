@@ -21,7 +21,7 @@ from kvstore.server.observe.web import Observer
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
 from kvstore.server.scheduler.elastic import membership_of
 from kvstore.server.scheduler.membership import Membership
-from kvstore.shared_types import BEGIN_ANEW
+from kvstore.shared_types import MUST_RESTART
 
 if TYPE_CHECKING:
     from kvstore.server.gossip.journal import JournalFile
@@ -43,7 +43,7 @@ def run_scheduler(
         journal: the file from which a restarted scheduler resumes a gossip job; removed when the job is over.
 
     Returns:
-        0 when the job is over, BEGIN_ANEW when all of it must be restarted, 128 + n when signal n ended it early.
+        0 when the job is over, MUST_RESTART when all of it must be restarted, 128 + n when signal n ended it early.
 
     Raises:
         ConfigError: the address cannot be listened on. CheckpointError: the file is not the journal of this job.
@@ -70,7 +70,7 @@ def run_scheduler(
                 reason = f"{machine.begins_anew}, so the job must restart"
                 _log.error(reason)
                 loop.perform(machine.abandon(reason))  # the others' launcher may not see that this process ended
-                return BEGIN_ANEW
+                return MUST_RESTART
             if machine.finished:
                 loop.send(Send(STARTER, machine.status(LAST, time.monotonic())))  # tells the launcher who was lost
                 if file is not None:

@@ -34,7 +34,7 @@ from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
-from kvstore.launchers.guard import GUEST_MARK
+from kvstore.launchers.guard import REMOTE_MARK
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, find_adapter, separate_job
@@ -278,7 +278,7 @@ def _job_exists(kvstore: Store, processes: int) -> bool:
 
 def _worker_name() -> str | None:
     """Return what identifies the worker that `kvstore-server` started. Its child processes inherit it."""
-    worker, guest = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(GUEST_MARK)
+    worker, guest = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
     return f"{worker} {guest} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or guest else None
 
 

@@ -35,7 +35,7 @@ from kvstore.network.messages.data import (
     WriteState,
 )
 from kvstore.network.messages.gossip import GossipMessage
-from kvstore.network.messages.launch import Attend, Orders
+from kvstore.network.messages.launch import JoinAssignment, JoinHeartbeat
 from kvstore.network.messages.membership import (
     Beat,
     Exited,
@@ -55,8 +55,9 @@ from kvstore.network.messages.rows import ReadRows, WriteRows
 
 __all__ = [
     "PROTOCOL_VERSION", "WITHOUT_JOB", "Ack", "Again", "AllGather", "AllGathered", "AnnounceSnapshot", "AskStatus",
-    "Assign", "AssignEntry", "Attend", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
-    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "KeyEntry", "Leave", "Message", "Orders", "Piece", "Probe",
+    "Assign", "AssignEntry", "Barrier", "Beat", "ChunkEntry", "Declare", "Declared", "DeclaredEntry",
+    "DropParcel", "Exited", "Failed", "GetPiece", "Gone", "JoinAssignment", "JoinHeartbeat", "KeyEntry", "Leave",
+    "Message", "Piece", "Probe",
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
     "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
@@ -66,7 +67,7 @@ __all__ = [
 PROTOCOL_VERSION = 11
 
 Message: TypeAlias = (
-    Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | Attend | Orders | Progress
+    Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
     | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State

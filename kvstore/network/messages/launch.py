@@ -1,15 +1,26 @@
-"""Messages between `gradkv launch` and `gradkv join`, which runs a remote worker."""
+"""Messages between `gradkv launch` and `gradkv join`, which runs a remote worker.
+
+Both describe the current state and not a change, so a lost message does no harm. Each start of a worker is a *run*,
+and has a number of its own.
+"""
 
 from __future__ import annotations
 
 from kvstore.shared_types import Count, Rank, Tagged
 
 
-class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
-    """From `kvstore-server join` to the launcher, which answers by `Orders`: its worker's `run`, and the exit `code`
-    once that has ended. `leaves`: the sender ends. `machine`: where it runs. `round_trip`: in seconds.
-    `interrupted`: a signal is stopping the sender. `rank`, `local_rank`: assigned by a launcher that started it.
-    `pieces`: it asks for these pieces of `Orders.files`."""
+class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
+    """From `join` to the launcher, several times a second. The answer is a `JoinAssignment`.
+
+    Attributes:
+        run, code: the worker's run, and its exit code once it has exited.
+        leaves: `join` itself exits.
+        machine: where `join` runs.
+        round_trip: of its link, in seconds.
+        interrupted: a signal is stopping `join`.
+        rank, local_rank: chosen in advance, by a launcher that started `join` through ssh.
+        pieces: requests these pieces of `JoinAssignment.files`.
+    """
 
     run: Count = 0
     code: int | None = None
@@ -22,13 +33,18 @@ class Attend(Tagged, frozen=True, kw_only=True, tag="attend"):
     pieces: list[Count] = []
 
 
-class Orders(Tagged, frozen=True, kw_only=True, tag="orders"):
-    """What `kvstore-server join` has to do. `text` is for people.
+class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
+    """From the launcher: the worker that `join` should be running.
 
-    `run`: when this number changes, the worker is ended and, unless it is 0, another one is started, with this `rank`,
-    `local_rank` and `resume`; it needs the `files`, given by path and size. `signal`: for the worker, once.
-    `code`: no more orders follow. 0: the worker ends by itself; else it is ended, and this is the exit code.
-    `piece`: the one of `Attend.pieces` that comes in the message's frame.
+    Attributes:
+        run: when this number changes, `join` ends its worker. Unless the number is 0, it then starts another one.
+        rank, local_rank, resume: the settings of that worker.
+        files: path and size of each file that the worker resumes from.
+        piece: the requested piece of `files` that is in the message's frame.
+        signal: to be sent to the worker, once.
+        code: set in the last assignment. 0: `join` waits for its worker to exit. Otherwise it ends the worker, and
+            exits with this code.
+        text: for the user.
     """
 
     run: Count = 0

@@ -20,6 +20,7 @@ from kvstore.config import ENVIRONMENT, environment_of
 from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.network.messages import Exited
+from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.guests import Guests
 from kvstore.server.launch.output import Process, Sink
 from kvstore.server.launch.plan import Plan, new_job
@@ -30,7 +31,6 @@ from kvstore.server.launch.supervision import WRONG_SETTINGS, Action, Phase, Say
 from kvstore.server.launch.supervisor import TICK
 from kvstore.server.launch.token import write_token
 from kvstore.server.process import STOPPED, caught_signals
-from kvstore.server.scheduler.process import State
 from kvstore.shared_types import Role
 
 AT_ONCE = 8
@@ -114,7 +114,7 @@ class SshWorkers:
         return actions
 
     def dismissed(self, supervision: Supervision, rank: int, code: int, state: str | None, now: float) -> list[Action]:
-        """A worker has ended and is not restarted. `state`: its `State` in the job."""
+        """A worker has ended and is not restarted. `state`: its `SlotState` in the job."""
         if (worker := self._workers.get(rank)) is None:
             return []
         worker.is_done, process = True, Process(Role.WORKER, rank)
@@ -164,7 +164,7 @@ class SshWorkers:
     def _start(self, worker: _Worker, supervision: Supervision, now: float) -> list[Action]:
         plan, slot = supervision.plan, worker.slot
         argv = self._login.argv(slot.destination, plan.public.listen_port, worker.prompts)
-        environment = {**os.environ, guard.GUEST_MARK: self._mark}
+        environment = {**os.environ, guard.REMOTE_MARK: self._mark}
         if not worker.prompts:  # BatchMode does not reach the ssh of a ProxyJump
             environment["SSH_ASKPASS_REQUIRE"] = "never"
         try:
@@ -208,7 +208,7 @@ class SshWorkers:
             if code == 1 and not (worker.has_joined or self._login.forwards or supervision.plan.gossip):
                 text += ". Without --host, the traffic goes through ssh"
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
-            state = State.LOST if had_started else State.JOINING
+            state = SlotState.LOST if had_started else SlotState.JOINING
             return [gone, *self._fail(worker, supervision, text, code or 1, now, state)]
         if not worker.has_joined:
             if session.needs_prompt and not session.prompts and _has_terminal():
@@ -218,10 +218,12 @@ class SshWorkers:
                 worker.due = now + RETRY
                 return []
             text = f"cannot start {slot}: {session.problem or self._login.diagnose(slot.destination, code)}"
-            return self._fail(worker, supervision, text, 1, now, State.LOST if worker.reconnects else State.JOINING)
+            return self._fail(
+                worker, supervision, text, 1, now, SlotState.LOST if worker.reconnects else SlotState.JOINING
+            )
         text = f"lost the ssh connection to {slot}"
         if worker.reconnects >= supervision.plan.restarts:
-            return [gone, *self._fail(worker, supervision, text, SSH_FAILED, now, State.LOST)]
+            return [gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
         worker.reconnects, worker.due, worker.retry_until = worker.reconnects + 1, now, now + self._join_timeout
         return [gone, Say(f"{text}; reconnecting for up to {self._join_timeout:g} s")]
 
@@ -231,10 +233,12 @@ class SshWorkers:
         """Stop the job, unless it can continue without this worker."""
         worker.is_done, plan = True, supervision.plan
         left = len(supervision.workers) + sum(not other.is_done for other in self._workers.values())
-        if state == State.LEFT or (plan.outlasts and state != State.JOINING and left >= (plan.min_workers or 1)):
+        if state == SlotState.LEFT or (
+            plan.outlasts and state != SlotState.JOINING and left >= (plan.min_workers or 1)
+        ):
             supervision.first_loss = supervision.first_loss or (text, _exit_code(code))
-            return [Say(f"{text}; the others continue")] if state != State.LEFT else []
-        others_wait = not supervision.verdict and (plan.outlasts or state == State.JOINING)  # else their calls fail
+            return [Say(f"{text}; the others continue")] if state != SlotState.LEFT else []
+        others_wait = not supervision.verdict and (plan.outlasts or state == SlotState.JOINING)  # else their calls fail
         return [*supervision.failed(text, now, _exit_code(code)), *[Signal(signal.SIGTERM)] * others_wait]
 
 

@@ -18,7 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.config import Config
-from kvstore.network.messages import Orders
+from kvstore.network.messages import JoinAssignment
 from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
 from kvstore.server.launch.address import PublicAddress
@@ -207,7 +207,7 @@ def test_a_hostile_launcher_sets_no_other_variable() -> None:
         command = [sys.executable, "-m", "kvstore.server", "join", token, "true"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as joined:
             node = next(node for _ in range(30) for node, _ in launcher.receive(1.0))
-            launcher.send(node, Wire().encode(Orders(run=1, resume="\0LD_PRELOAD=x.so")))
+            launcher.send(node, Wire().encode(JoinAssignment(run=1, resume="\0LD_PRELOAD=x.so")))
             try:
                 assert joined.communicate(timeout=30)[1].endswith(": cannot run 'true': embedded null byte\n")
             finally:

@@ -8,7 +8,7 @@ from kvstore.network.messages import ProcessStatus
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervision import TOO_FEW, Phase, Supervision
-from kvstore.shared_types import BEGIN_ANEW, Role
+from kvstore.shared_types import MUST_RESTART, Role
 
 
 def job(min_workers=1, **fields):
@@ -107,5 +107,5 @@ def test_worker_0_that_crashes_before_the_first_round_gets_no_free_restart():
     for has_left in (True, False):
         supervision = job(initial=1)
         supervision.left_elsewhere(0 if has_left else 1)
-        supervision.exited(SCHEDULER, BEGIN_ANEW, 1.0)
+        supervision.exited(SCHEDULER, MUST_RESTART, 1.0)
         assert supervision.again == has_left

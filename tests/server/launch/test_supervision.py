@@ -12,7 +12,7 @@ from kvstore.network.messages import Exited
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
-from kvstore.shared_types import BEGIN_ANEW, Role
+from kvstore.shared_types import MUST_RESTART, Role
 
 SCHED, S0, W0, W1 = (
     Process(Role.SCHEDULER, 0),
@@ -357,11 +357,11 @@ def test_job_with_snapshots_starts_again_without_what_it_needs(lost: str) -> Non
 
 def test_job_whose_rank_0_was_lost_too_early_begins_anew_without_snapshots() -> None:
     supervision = running(restarts=1)
-    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, BEGIN_ANEW, 9.0))
+    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, MUST_RESTART, 9.0))
     assert (supervision.again, supervision.restarts) == (True, 0), "the loss of the worker was counted"
     supervision = running(min_workers=1)
-    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, BEGIN_ANEW, 9.0))
-    assert (supervision.again, supervision.exit_code) == (False, BEGIN_ANEW)
+    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, MUST_RESTART, 9.0))
+    assert (supervision.again, supervision.exit_code) == (False, MUST_RESTART)
     assert supervision.verdict == "a lost worker cannot be replaced"
 
 

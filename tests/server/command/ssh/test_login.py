@@ -5,7 +5,7 @@ import subprocess
 import sys
 from dataclasses import replace
 
-from kvstore.network.messages import Attend
+from kvstore.network.messages import JoinHeartbeat
 from kvstore.server.launch.guests import Guests
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.ssh.login import Login
@@ -66,9 +66,9 @@ def test_assigned_ranks_hold_in_any_order_of_arrival_and_are_free_once_given_up(
     guests = Guests(dead_after=10.0)
     guests.open(Plan(command=("true",), workers=3, servers=1, elsewhere=3))
     for node, rank, local_rank in (("c", 2, 1), ("b", 1, 0), ("again", 2, 1)):
-        guests.hear(node, Attend(rank=rank, local_rank=local_rank))
+        guests.hear(node, JoinHeartbeat(rank=rank, local_rank=local_rank))
     assert [(guest.rank, guest.local_rank) for guest in guests.by_node.values()] == [(2, 1), (1, 0), (None, 0)]
     guests.give_up(2)
     for node in ("c", "again"):  # the first is a late message of the dead one
-        guests.hear(node, Attend(rank=2, local_rank=1))
+        guests.hear(node, JoinHeartbeat(rank=2, local_rank=1))
     assert [guest.rank for guest in guests.by_node.values()] == [None, 1, 2]
