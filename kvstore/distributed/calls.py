@@ -89,7 +89,7 @@ class CallLock:
     def take(self, alone: bool) -> Iterator[bool]:
         """Hold the lock for one call. With `alone`, also wait for the end of a push that is waiting for room.
 
-        Without `alone` the call may overtake such a push. Yields True if it is certain that none is under way.
+        Without `alone` the call may overtake such a push. Yields True if it is certain that none is in flight.
         """
         free = self._pushes.acquire(blocking=alone)
         try:
@@ -151,7 +151,7 @@ class Calls:
     def begin(self, what: str, parts: int, longer: float = 0.0, **callbacks: Any) -> Operation:
         """Make an `Operation` of so many parts and with these callbacks, and the usual timeout.
 
-        With `longer`, it has that many seconds more, for work on a server. Progress elsewhere does not extend those.
+        With `longer`, it has that many seconds more, for work on a server. Progress does not extend those.
         """
         now = time.monotonic()
         deadline = now + self._config.timeout + longer
@@ -297,7 +297,7 @@ class Calls:
                 return handle.wait()
 
     def leave_behind(self, handle: Handle, deferred: bool = True) -> None:
-        """Remember a push that is under way. Nobody waits for a `deferred` one, so a later call raises its error."""
+        """Remember a push that is in flight. Nobody waits for a `deferred` one, so a later call raises its error."""
         with self._guard:
             for other, surfaces_later in list(self._background.items()):
                 if other.done() and (other.succeeded() or not surfaces_later):
@@ -329,12 +329,12 @@ class Calls:
         self.raise_deferred()
 
     def close(self, leave: bool = True) -> None:
-        """Leave the job in good order, or tell the others that this worker has failed."""
+        """Leave the job in good order, or notify the others that this worker has failed."""
         self._thread.close(leave)
         self._at_exit.cancel()
 
     def _close_at_exit(self, failed: bool) -> None:
-        """Leave if all went well, else tell the others at once. Nobody can catch an error any more: it is logged."""
+        """Leave if all went well, else notify the others at once. Nobody can catch an error any more: it is logged."""
         try:
             if not failed:
                 self.flush()

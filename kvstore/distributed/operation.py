@@ -1,4 +1,4 @@
-"""What a caller waits for: an operation, and the parts that it is made of. `session` tells how they are used."""
+"""What a caller waits for: an operation, and the parts that it is made of. `session` describes how they are used."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from kvstore.distributed.key import Receiver
+from kvstore.distributed.receiver import Receiver
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import ChunkEntry, Message, PushEntry, ValueEntry
 from kvstore.network.wire import frame_bytes
@@ -46,9 +46,9 @@ class Operation:
     finish: Callable[[], Any] = lambda: None
     """Makes the result once all parts are done."""
     failed: Callable[[KVStoreError], None] = lambda error: None
-    """Hears of the error that ends the operation, before the caller does."""
+    """Receives the error that ends the operation, before the caller does."""
     on_acknowledged: Callable[[int], None] = lambda size: None
-    """Hears the size in bytes of each pushed chunk that the server has, or that is given up."""
+    """Receives the size in bytes of each pushed chunk that the server has, or that is given up."""
     extends: bool = True
     """Whether progress moves the deadline."""
 

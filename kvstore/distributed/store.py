@@ -20,14 +20,11 @@ from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls, lending
 from kvstore.distributed.checkpoint.interface import DistCheckpoints
 from kvstore.distributed.checkpoint.server_state import set_values
-from kvstore.distributed.exchange import (
-    Rounds,
-    check_placement,
-    prepare_round,
-    result_of_pull,
-)
+from kvstore.distributed.destination import Destination, avoid_overlap, result_of_pull
+from kvstore.distributed.exchange import Rounds
 from kvstore.distributed.group import StoreGroup
-from kvstore.distributed.key import Destination, DistKey, avoid_overlap, collect
+from kvstore.distributed.key import DistKey, collect
+from kvstore.distributed.prepare import check_placement, prepare_round
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, destination_of
@@ -235,7 +232,7 @@ class DistStore(KVStore):
         return lending(lambda: self._pull(key, outs_in(key, out), priority, chosen))
 
     def leave_out(self, names: Sequence[Key], reason: str) -> KVStoreError:
-        """Make the next round of these keys void on all ranks, whose pulls raise what this returns."""
+        """Abort the next round of these keys on all ranks, whose pulls raise what this returns."""
         with self._opened():
             keys = known(self._keys, names, "leave_out", self.rank)
             self._assigner.enter(self._keys.values())
@@ -279,7 +276,7 @@ class DistStore(KVStore):
                 prepared = prepare_round(
                     gradients, self._settings.compression, self._on_device, self._config.limits.frame
                 )
-            except NonFiniteError as error:  # the round is void; after any other error nothing has changed
+            except NonFiniteError as error:  # the round is aborted; after any other error nothing has changed
                 raise self._rounds.refuse(keys, priority, error) from None
             if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
@@ -457,7 +454,7 @@ class DistStore(KVStore):
         with self._lock.take(alone) as free:
             self._check_open()
             if free:
-                self._rounds.make_up()  # voids the rest of an earlier push that failed midway
+                self._rounds.make_up()  # aborts the rest of an earlier push that failed midway
             yield
         self._deliveries.write_arrived()
 

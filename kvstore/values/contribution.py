@@ -13,7 +13,7 @@ from kvstore.values.magnitude import Magnitude
 
 @dataclass(eq=False)
 class Contribution:
-    """All keys of one `pushpull`. Each of their chunks carries `magnitude`, so all servers decide alike."""
+    """All keys of one `pushpull`. Each of their chunks carries `magnitude`, so all servers reach the same verdict."""
 
     magnitude: Magnitude
     error: NonFiniteError | None = None

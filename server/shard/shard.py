@@ -290,7 +290,7 @@ class Shard:
             return partial(self._late_pull, message, entry)
         (stored, chunk), rank = found, message.rank
         done = chunk.done[stored.whose(rank)] >= entry.round
-        error = self._updates.why_aborted(stored, chunk, rank, entry.told, entry.round)
+        error = self._updates.why_aborted(stored, chunk, rank, entry.report_aborts_after, entry.round)
         if error is None and not done:
             error = self._updates.why_never(stored, chunk)
         if error is not None:

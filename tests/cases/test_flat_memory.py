@@ -119,7 +119,7 @@ def test_gossip():
         job.parallel(lambda store: train(store, watch))
 
 
-def test_local_steps_also_after_a_void_round(make_job):
+def test_local_steps_also_after_an_aborted_round(make_job):
     job = make_job(2, 1)
     made = job.parallel(lambda store: kvstore.LocalSteps(store, {"w": ones()}, 2, compression_params=TWO_BITS, delay=1))
 

@@ -16,9 +16,10 @@ from kvstore.compression.kernels.philox import key_hash
 from kvstore.compression.policy import RAW, CompressionPolicy, policy_to_json
 from kvstore.compression.registry import parse_params
 from kvstore.config import Config
-from kvstore.distributed.exchange import pull_parts, push_parts, refusals
-from kvstore.distributed.key import Destination, DistKey
+from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import UNTIL_DEADLINE, Operation, Part, Request
+from kvstore.distributed.pushes import DensePush, push_parts, refusals
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import assignments, declarations
 from kvstore.distributed.worker import WorkerStateMachine
@@ -162,22 +163,22 @@ class Worker:
         for enters in itertools.chain([False], itertools.repeat(True)):  # first it learns the round, then it enters
             asked = declarations([new], incarnation, enters=enters)
             cluster.wait([self.submit(f"entry to {key!r}", asked)])
-            told = {entry.round for request in asked if request.answer for entry in request.answer[0].entries}
-            if enters and told == {new.round}:
+            rounds = {entry.round for request in asked if request.answer for entry in request.answer[0].entries}
+            if enters and rounds == {new.round}:
                 break
-            new.round = max(*told, after)
-        new.heard = new.asked = new.round
+            new.round = max(*rounds, after)
+        new.aborts_raised_until = new.pulled_round = new.round
 
     def push(self, key: Key, gradient: Any, priority: int = 0, **codec: Any) -> Operation:
         dist_key = self.keys[key]
         prepared = dist_key.encoder.prepare(gradient, parse_params(codec) if codec else RAW, dist_key.round + 1)
-        parts = [part for batch in push_parts([(dist_key, prepared)], None, priority) for part in batch]
+        parts = [part for batch in push_parts([DensePush(dist_key, prepared)], None, priority) for part in batch]
         return self.submit(f"push of {key!r}", parts)
 
     def refuse(self, key: Key, priority: int = 0) -> Operation:
-        """Make the next round void, as a store does whose gradient holds NaN."""
+        """Abort the next round, as a store does whose gradient holds NaN."""
         dist_key = self.keys[key]
-        dist_key.round = dist_key.heard = dist_key.round + 1
+        dist_key.round = dist_key.aborts_raised_until = dist_key.round + 1
         error = NonFiniteError(f"rank {self.rank} has NaN", key=key, rank=self.rank)
         return self.submit(f"refusal of {key!r}", refusals([dist_key], priority, error))
 
@@ -355,8 +356,10 @@ class ShardHarness:
         message = Push(sequence=self.next(), rank=rank, entries=[PushEntry(key, 0, number, codec, meta)])
         return self.send(rank, message, value)
 
-    def pull(self, rank: int, key: str, number: int, timeout: float = 10.0, epoch: int = 1, told: int = 0) -> list[str]:
-        entry = ChunkEntry(key, 0, number, epoch, told)
+    def pull(
+        self, rank: int, key: str, number: int, timeout: float = 10.0, epoch: int = 1, aborts_after: int = 0
+    ) -> list[str]:
+        entry = ChunkEntry(key, 0, number, epoch, aborts_after)
         return self.send(rank, Pull(sequence=self.next(), rank=rank, entries=[entry], timeout=timeout))
 
     def refuse(self, rank: int, key: str, number: int) -> list[str]:

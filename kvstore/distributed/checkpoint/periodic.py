@@ -160,7 +160,7 @@ class PeriodicWriter:
         if not self._folder.is_dir():  # as on another machine
             return
         for key in keys.values():
-            if key.void:
+            if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # as its next push does
         arrays = self._worker.codec_states(increments=False)
         arrays |= {name: {VALUE: state} for name, state in registry.states(replicated=False, periodic=True).items()}

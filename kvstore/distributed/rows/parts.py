@@ -9,8 +9,10 @@ from typing import Any
 import numpy as np
 from msgspec import structs
 
-from kvstore.distributed.key import Destination, DistKey, NoDestination
+from kvstore.distributed.destination import Destination, NoDestination, pull_parts
+from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull, Push
+from kvstore.distributed.pushes import KeyPush, Produced
 from kvstore.distributed.rows.key import RowKey
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import PushEntry, ValueEntry
@@ -18,6 +20,7 @@ from kvstore.network.messages.rows import OMITS_OWN, ROWS, RowQuery
 from kvstore.network.wire import frame_bytes
 from kvstore.optimizer.table import Selection
 from kvstore.runtime.state_machine import server_address
+from kvstore.runtime.trace import Trace
 from kvstore.shared_types import Frame
 from kvstore.values.dtypes import NDArray, from_bytes
 from kvstore.values.keys import returns_rows
@@ -27,17 +30,15 @@ from kvstore.values.rows import Rows, ids_to_frame, pulled_rows, put_rows, rows_
 _NOTHING = np.empty(0, np.uint8)
 
 
-class RowPush:
-    """The next round of a key; it takes the place of `Prepared`. `parts` is the number of pieces."""
+class RowPush(KeyPush):
+    """The rows of a row-sparse key, in pieces of at most one frame."""
 
     def __init__(self, key: RowKey, rows: Rows) -> None:
-        self.round, self.flat = key.round + 1, rows.values
-        self._key, self._pieces = key, key.split(rows.ids)
-        self.parts = sum(map(len, self._pieces))
+        self._pieces = key.split(rows.ids)
+        super().__init__(key, sum(map(len, self._pieces)), rows.values)
 
-    def pushes(self, priority: int, destination: Destination | None = None) -> Iterator[Push]:
-        """Copy the pieces into frames, and count them. `destination` is that of a `pushpull`."""
-        key = self._key
+    def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
+        key = self.key
         key.encoder.sent.count_raw(self.flat.size, self.round)
         for chunk, pieces in enumerate(self._pieces):
             for piece, (positions, numbers) in enumerate(pieces):
@@ -49,7 +50,10 @@ class RowPush:
                 if isinstance(destination, TouchedRows):
                     destination.pushed[chunk].append(frame)
                 meta: dict[str, Any] = {"piece": piece, "pieces": len(pieces)} if len(pieces) > 1 else {}
-                yield Push(key.server(chunk), PushEntry(key.key, chunk, self.round, ROWS, meta), frame, priority)
+                entry = PushEntry(key.key, chunk, self.round, ROWS, meta)
+                yield [Push(key.server(chunk), entry, frame, priority)], len(frame)
+        if destination is not None:
+            yield pull_parts([destination], priority), 0
 
 
 @dataclass(eq=False, slots=True)

@@ -144,7 +144,7 @@ class Assigner:
             self._placement.first[key.key] = entry.definition.first
             key.place(entry.definition.first, entry.definition.on_one_server)
             if self._incarnation:
-                key.round = key.heard = key.asked = max(key.round, entry.round)
+                key.round = key.aborts_raised_until = key.pulled_round = max(key.round, entry.round)
                 key.epoch = max(key.epoch, entry.definition.epoch)
                 if entry.earlier is not None:
                     key.encoder.earlier = entry.earlier

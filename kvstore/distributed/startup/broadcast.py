@@ -22,9 +22,11 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
+from kvstore.distributed.destination import Destination, avoid_overlap
 from kvstore.distributed.exchange import Rounds
-from kvstore.distributed.key import Destination, DistKey, Receiver, avoid_overlap, listed
+from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Request
+from kvstore.distributed.receiver import Receiver
 from kvstore.distributed.rows.parts import destination_of
 from kvstore.errors import KVStoreError, ProtocolError
 from kvstore.group.group import Gathered, Group, ranks_like_root

@@ -20,8 +20,8 @@ from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, cast
 
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.exchange import pull_parts
-from kvstore.distributed.key import Destination, DistKey, listed
+from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.key import DistKey, listed
 from kvstore.distributed.operation import Part, Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import Assigner, declarations
@@ -113,7 +113,7 @@ def steps_to_catch_up(
         own = _latest([own, answers.position])
         rounds = answers.rounds | (own.by_key() if own else {})
         for key in keys:
-            key.round = key.heard = key.asked = rounds.get(key.key, key.round)
+            key.round = key.aborts_raised_until = key.pulled_round = rounds.get(key.key, key.round)
         answers = yield from _ask(keys, incarnation, enters=True)
         if all(answers.rounds[key.key] == key.round for key in keys):
             break

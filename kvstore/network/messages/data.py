@@ -25,9 +25,9 @@ from kvstore.values.magnitude import Magnitude
 class PushEntry(Entry, frozen=True):
     """One encoded chunk: the `round`-th push of this key by this worker. `meta`: numbers of the codec.
     `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
-    `failure`: why there is no payload: the round is void, unless an earlier message brought this push.
+    `failure`: why there is no payload: the round is aborted, unless an earlier message brought this push.
     `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
-    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` may not void the round."""
+    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round."""
 
     key: Key
     chunk: Count
@@ -42,7 +42,7 @@ class PushEntry(Entry, frozen=True):
 
 class ChunkEntry(Entry, frozen=True):
     """A chunk at `round` pushes of the asking worker and `epoch` assignments. Used by `Pull` and echoed by `Values`.
-    `told`: a void round after it, up to `round`, is answered by Failed.
+    `report_aborts_after`: if a later round up to `round` was aborted, the answer is Failed.
     `held`: the version of the chunk that the worker has, 0 for none yet; -1: it keeps none, and takes raw values.
     `digest`: of bytes that the worker has, and need not be sent (`kvstore/values/digests`).
     `empty`: the worker only waits for the round, and the answer has no payload."""
@@ -51,7 +51,7 @@ class ChunkEntry(Entry, frozen=True):
     chunk: Count
     round: Count
     epoch: Count
-    told: Count = 0
+    report_aborts_after: Count = 0
     held: Bound = -1
     digest: str = ""
     rows: RowQuery | None = None
@@ -151,7 +151,7 @@ class Assign(PatientRequest, frozen=True, kw_only=True, tag="assign"):
 
 
 class Declare(PatientRequest, frozen=True, kw_only=True, tag="declare"):
-    """Tells a server how this worker sees keys; answered by Declared or Failed. `incarnation`: see `Start`.
+    """Says how this worker sees keys; answered by Declared or Failed. `incarnation`: see `Start`.
 
     With `defines`, rank 0 says that it has assigned all their chunks, and is answered by Ack. Other declarations wait
     for that one, and are compared with it. With `enters`, a worker that has joined, or was late, says that it pushes

@@ -1,4 +1,4 @@
-"""Messages by which workers tell the servers where training is, so that one that is behind can catch up."""
+"""Messages by which workers report to the servers where training is, so that one that is behind can catch up."""
 
 from __future__ import annotations
 

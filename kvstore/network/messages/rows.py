@@ -12,7 +12,7 @@ OMITS_OWN = "omits_own"
 
 class RowQuery(Entry, frozen=True):
     """The rows that a pull asks for: those that the round has `touched`, those numbered in a frame of the message
-    (`by_ids`), or else `count` rows from `start` on. `serial` tells a worker's queries apart."""
+    (`by_ids`), or else `count` rows from `start` on. `serial` distinguishes a worker's queries."""
 
     serial: Count
     touched: bool = False

@@ -18,8 +18,8 @@ import numpy as np
 
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.config import Config
-from kvstore.distributed.exchange import push_parts
 from kvstore.distributed.key import DistKey
+from kvstore.distributed.pushes import DensePush, push_parts
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.messages import ProcessStatus, Status
@@ -50,7 +50,9 @@ def seconds(call: Callable[[], object], repeats: int) -> float:
 
 def round_of(keys: list[DistKey], gradients: list[np.ndarray[Any, Any]], policy: CompressionPolicy) -> None:
     prepared = [
-        (key, key.encoder.prepare(gradient, policy.params_for(key.key, key.elements, key.dtype), key.round + 1))
+        DensePush(
+            key, key.encoder.prepare(gradient, policy.params_for(key.key, key.elements, key.dtype), key.round + 1)
+        )
         for key, gradient in zip(keys, gradients, strict=True)
     ]
     for _ in push_parts(prepared, None, 0):

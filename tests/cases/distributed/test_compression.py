@@ -224,7 +224,9 @@ def test_a_nan_is_told_to_everybody_and_leaves_no_trace(run_here: Any) -> None:
             assert (name, facts["key"], facts["rank"], facts["count"]) == ("NonFiniteError", key, 1, 1), f"rank {rank}"
             assert repr(key) in text and "rank 1" in text
             assert result["other"] == [1.5] * 200, "another key was affected"
-            assert result["kept"] == result["second"] == [1.5] * 200, "the round is void on all ranks, the next is not"
+            assert result["kept"] == result["second"] == [1.5] * 200, (
+                "the round is aborted on all ranks, the next is not"
+            )
             assert result["next"] == [1.0] * 200, "ranks 1 and 2 had kept 1.0, of which 0.5 is sent now"
             assert result["seen"] == [137]
             assert result["after"]

@@ -12,10 +12,12 @@ from kvstore.compression.codecs.powersgd import PowerSgdParams
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.compression.policy import RAW
 from kvstore.compression.registry import parse_params
-from kvstore.distributed import exchange as dist_exchange
-from kvstore.distributed.exchange import check_placement, check_whole, pull_parts, push_parts, result_of_pull
-from kvstore.distributed.key import Destination, DistKey
+from kvstore.distributed import pushes
+from kvstore.distributed.destination import Destination, pull_parts, result_of_pull
+from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull, Push, pushed_bytes
+from kvstore.distributed.prepare import check_placement, check_whole
+from kvstore.distributed.pushes import DensePush, push_parts
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError
 from kvstore.network.messages import ChunkEntry, ValueEntry
@@ -32,7 +34,7 @@ def gradient(elements: int = 100) -> Any:
 
 def test_push_takes_one_round_of_every_chunk() -> None:
     key = make_key()
-    (batch,) = push_parts([(key, key.encoder.prepare(gradient(), RAW, 1))], None, 7)
+    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], None, 7)
     assert [type(part) for part in batch] == [Push, Push]
     first, second = batch
     assert isinstance(first, Push)
@@ -46,7 +48,7 @@ def test_push_takes_one_round_of_every_chunk() -> None:
 def test_compressed_push_says_how_it_was_encoded() -> None:
     key = make_key()
     params = parse_params({"type": "2bit", "threshold": 2.0})
-    (batch,) = push_parts([(key, key.encoder.prepare(gradient(), params, 1))], None, 0)
+    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), params, 1))], None, 0)
     assert [part.entry.meta for part in batch if isinstance(part, Push)] == [{"threshold": 2.0}] * 2
     assert [pushed_bytes(part) for part in batch] == [16, 12]
     assert (key.counters.raw_bytes, key.counters.sent_bytes) == (400, 28)
@@ -54,7 +56,7 @@ def test_compressed_push_says_how_it_was_encoded() -> None:
 
 def test_a_caller_may_change_its_array_before_it_is_sent() -> None:
     key, values = make_key("w", 4), np.ones(4, np.float32)
-    ((part,),) = push_parts([(key, key.encoder.prepare(values, RAW, 1))], None, 0)
+    ((part,),) = push_parts([DensePush(key, key.encoder.prepare(values, RAW, 1))], None, 0)
     values[:] = 5
     assert isinstance(part, Push)
     assert np.frombuffer(part.frame, np.float32).tolist() == [1.0] * 4
@@ -63,7 +65,7 @@ def test_a_caller_may_change_its_array_before_it_is_sent() -> None:
 def test_pushpull_asks_for_the_round_it_pushes() -> None:
     key = make_key()
     destination = Destination(key, [])
-    (batch,) = push_parts([(key, key.encoder.prepare(gradient(), RAW, 1))], [destination], 3)
+    (batch,) = push_parts([DensePush(key, key.encoder.prepare(gradient(), RAW, 1))], [destination], 3)
     pulls = [part for part in batch if isinstance(part, Pull)]
     assert [part.entry for part in pulls] == [ChunkEntry("w", 0, 1, 1), ChunkEntry("w", 1, 1, 1)]
     assert [part.priority for part in pulls] == [3, 3]
@@ -73,9 +75,9 @@ def test_pushpull_asks_for_the_round_it_pushes() -> None:
 
 
 def test_large_calls_come_in_batches_while_they_are_encoded(monkeypatch: Any) -> None:
-    monkeypatch.setattr(dist_exchange, "BATCH_BYTES", 256)
+    monkeypatch.setattr(pushes, "BATCH_BYTES", 256)
     key, other = make_key("a", 128), make_key("b", 64)
-    prepared = [(each, each.encoder.prepare(gradient(each.elements), RAW, 1)) for each in (key, other)]
+    prepared = [DensePush(each, each.encoder.prepare(gradient(each.elements), RAW, 1)) for each in (key, other)]
     batches = push_parts(prepared, None, 0)
     assert len(next(batches)) == 1
     assert (key.round, other.round) == (1, 1), "both rounds count before anything is encoded"

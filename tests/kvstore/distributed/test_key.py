@@ -14,7 +14,9 @@ import pytest
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.copies import encode_difference
-from kvstore.distributed.key import Destination, DistKey, HeldCopy, avoid_overlap, collect
+from kvstore.distributed.destination import Destination, avoid_overlap
+from kvstore.distributed.key import DistKey, collect
+from kvstore.distributed.receiver import HeldCopy
 from kvstore.errors import KVStoreError, PayloadError, ProtocolError
 from kvstore.local.store import LocalStore
 from kvstore.network.messages import ChunkEntry, ValueEntry

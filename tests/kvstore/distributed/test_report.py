@@ -6,8 +6,8 @@ import numpy as np
 
 from kvstore.compression.registry import parse_params
 from kvstore.config import Config
-from kvstore.distributed.exchange import push_parts
 from kvstore.distributed.key import DistKey
+from kvstore.distributed.pushes import DensePush, push_parts
 from kvstore.distributed.report import Reporter
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.messages import Gone
@@ -24,7 +24,7 @@ def key(name: Key, elements: int = 100) -> DistKey:
 def push(pushed: DistKey, gradient: float, codec: str = "none") -> None:
     array = np.full(pushed.elements, gradient, np.float32)
     prepared = pushed.encoder.prepare(array, parse_params({"type": codec}, top_level=False), pushed.round + 1)
-    list(push_parts([(pushed, prepared)], None, 0))
+    list(push_parts([DensePush(pushed, prepared)], None, 0))
 
 
 def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> None:

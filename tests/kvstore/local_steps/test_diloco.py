@@ -221,7 +221,7 @@ def test_nan_on_one_worker_is_told_to_all_and_changes_nothing(make_job: Any) -> 
 
 
 class FailingStore(LocalStore):
-    """A 'local' store whose next exchange ends with `error`: void if that has a `round`, else the push is delivered."""
+    """A 'local' store whose next exchange ends with `error`: aborted if that has a `round`, else it is delivered."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -379,7 +379,7 @@ def test_an_asynchronous_store_is_refused(make_job: Any) -> None:
 @pytest.mark.parametrize("error", [None, ABORTED], ids=repr)
 @pytest.mark.parametrize("at", [0, 5, 7])
 def test_set_weights_bypasses_the_outer_optimizer(at, error):
-    """At the start, while a round is in flight, and between rounds; also if the round that carries it is void."""
+    """At the start, while a round is in flight, and between rounds; also if the round that carries it is aborted."""
     store, weights = FailingStore(), {"w": np.zeros(3, "f4")}
     local = kvstore.LocalSteps(store, weights, 4, outer_momentum=0.9, compression_params=None, delay=2)
     for step in range(20):

@@ -11,9 +11,10 @@ import numpy as np
 import pytest
 
 from kvstore.compression.policy import RAW
-from kvstore.distributed.exchange import pull_parts, push_parts, refusals
-from kvstore.distributed.key import Destination, DistKey
+from kvstore.distributed.destination import Destination, pull_parts
+from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Pull
+from kvstore.distributed.pushes import DensePush, push_parts, refusals
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.startup.assign import declarations
 from kvstore.distributed.startup.catch_up import position_of, steps_to_catch_up
@@ -169,8 +170,8 @@ class Trainer:
         key.contribution = Contribution(Magnitude(float(np.linalg.norm(gradient)), 10, 10.0))
         if not key.contribution.magnitude.finite:
             key.round = number
-            return refusals([key], 0, NonFiniteError("NaN", key="w", rank=self.rank), withheld=True)
-        batches = push_parts([(key, key.encoder.prepare(gradient, RAW, number))], None, 0)
+            return refusals([key], 0, NonFiniteError("NaN", key="w", rank=self.rank), key.contribution.magnitude)
+        batches = push_parts([DensePush(key, key.encoder.prepare(gradient, RAW, number))], None, 0)
         return [part for batch in batches for part in batch]
 
 

@@ -115,7 +115,7 @@ def test_a_spread_key_refuses_whole_pushes_by_name(make_cluster: MakeCluster) ->
         cluster.wait([worker.push("w", gradient(0, 1), **LOW_RANK)])
     worker.keys["w"].round = 0  # the other server has heard nothing of this round
     cluster.wait([worker.push("w", gradient(0, number)) for number in (1, 2)])
-    worker.keys["w"].heard = 1
+    worker.keys["w"].aborts_raised_until = 1
     assert np.array_equal(cluster.pull_all("w")[0], gradient(0, 2).reshape(-1))
 
 

@@ -258,7 +258,7 @@ def test_broadcast_and_the_end_of_the_setting_bring_exact_values(make_cluster: M
 
 
 def program(worker: Any, codecs: list[Any], found: list[Array | None]) -> Iterator[Any]:
-    """Rounds without waiting for the pulls between them; a third of them void, one worker not pulling each."""
+    """Rounds without waiting for the pulls between them; a third of them aborted, one worker not pulling each."""
     pulls = []
     for number, codec in enumerate(codecs, 1):
         if codec is None and number % 2 == worker.rank % 2:
@@ -277,8 +277,8 @@ def program(worker: Any, codecs: list[Any], found: list[Array | None]) -> Iterat
     for operation, place in pulls:
         yield operation
         if operation.error is not None:
-            assert isinstance(operation.error, NonFiniteError), "only void rounds are errors"
-            worker.keys["w"].heard = max(worker.keys["w"].heard, place + 1)
+            assert isinstance(operation.error, NonFiniteError), "only aborted rounds are errors"
+            worker.keys["w"].aborts_raised_until = max(worker.keys["w"].aborts_raised_until, place + 1)
             found[place] = None
 
 
@@ -305,7 +305,7 @@ def test_all_ranks_hold_the_same_bits_over_a_rough_network(make_cluster: MakeClu
             assert len(distinct) <= 1, f"seed {seed}, {setting}, round {number}"
             compared += sum(value is not None for value in values) - len(distinct)
         for worker in cluster.workers:
-            worker.keys["w"].heard = worker.keys["w"].round
+            worker.keys["w"].aborts_raised_until = worker.keys["w"].round
         final = {value.tobytes() for value in cluster.pull_all("w")}
         assert len(final) == 1, f"seed {seed}, after {setting}"
         held = np.concatenate([chunk.value for chunk in chunks(cluster)])

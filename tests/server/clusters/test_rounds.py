@@ -1,4 +1,4 @@
-"""Whole clusters in which workers refuse to push now and then: those rounds are void for all, all others exact."""
+"""Whole clusters in which workers refuse to push now and then: those rounds are aborted for all, all others exact."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_other_rounds_are_exact_in_many_clusters(make_cluster: MakeCluster, seed
 
 
 def test_increments_and_their_sum_stay_together(make_cluster: MakeCluster) -> None:
-    """What the other ranks sent in a void round is known to the servers, as those ranks assume."""
+    """What the other ranks sent in an aborted round is known to the servers, as those ranks assume."""
     cluster = make_cluster(workers=3, servers=2)
     cluster.init("spread", np.zeros(300, np.float32))
     for number in range(1, 13):
@@ -92,7 +92,7 @@ def test_increments_and_their_sum_stay_together(make_cluster: MakeCluster) -> No
         if chosen < 3:
             continue
         for worker in cluster.workers:
-            worker.keys["spread"].heard = number - 1
+            worker.keys["spread"].aborts_raised_until = number - 1
         sent = [worker.keys["spread"].encoder.state() for worker in cluster.workers]
         parts = [name for name in sent[0] if name.startswith("state/ef21/")]
         parts.sort(key=lambda name: int(name.split("/")[2]))

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from kvstore.distributed.key import HeldCopy
+from kvstore.distributed.receiver import HeldCopy
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry

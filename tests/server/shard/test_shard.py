@@ -70,32 +70,34 @@ def test_average(w: Any) -> None:
     assert w.pull(0, "mean", 1) == ["w0 mean@1 [1.5, 2.0]"]
 
 
-def test_refused_push_makes_the_round_void_for_all(w: Any) -> None:
+def test_refused_push_aborts_the_round_for_all(w: Any) -> None:
     """The others' pushes of that round were kept for the refusing rank's next one: sums mixed steps ever after."""
     w.push(0, "w", 1, f(1, 1))
     assert w.pull(0, "w", 1) == []
     assert w.refuse(1, "w", 1) == ["w0 failed 3: NonFiniteError rank 1 has NaN", "w1 ack 4"]
     assert w.push(1, "w", 1, f(9, 9)) == ["w1 ack 5"], "too late"
-    assert w.pull(1, "w", 1, told=1) == ["w1 w@1 [0.0, 0.0]"], "who knows that it is void gets the value as it is"
+    assert w.pull(1, "w", 1, aborts_after=1) == ["w1 w@1 [0.0, 0.0]"], (
+        "who knows that it is aborted gets the value as it is"
+    )
     w.push(0, "w", 2, f(1, 1))
     w.push(1, "w", 2, f(2, 2))
-    assert w.pull(0, "w", 2, told=1) == ["w0 w@2 [3.0, 3.0]"]
-    assert w.pull(1, "w", 2) == ["w1 failed 10: NonFiniteError rank 1 has NaN"], "who did not pull before hears it now"
+    assert w.pull(0, "w", 2, aborts_after=1) == ["w0 w@2 [3.0, 3.0]"]
+    assert w.pull(1, "w", 2) == ["w1 failed 10: NonFiniteError rank 1 has NaN"], "who did not pull before gets it now"
     assert w.refuse(1, "w", 2) == ["w1 ack 11"]
-    assert w.pull(0, "w", 2, told=1) == ["w0 w@2 [3.0, 3.0]"], "a refusal of an applied round changes nothing"
+    assert w.pull(0, "w", 2, aborts_after=1) == ["w0 w@2 [3.0, 3.0]"], "a refusal of an applied round changes nothing"
 
 
-def test_void_round_is_told_before_the_last_push_and_complete_with_it(w: Any) -> None:
+def test_aborted_round_is_reported_before_the_last_push_and_complete_with_it(w: Any) -> None:
     assert w.refuse(0, "w", 1) == ["w0 ack 2"]
     assert w.pull(1, "w", 1) == ["w1 failed 3: NonFiniteError rank 0 has NaN"]
     assert w.push(0, "w", 2, f(1, 1)) == ["w0 ack 4"]
-    assert w.pull(0, "w", 1, told=1) == []
+    assert w.pull(0, "w", 1, aborts_after=1) == []
     assert w.push(1, "w", 1, f(9, 9)) == ["w1 ack 6", "w0 w@1 [0.0, 0.0]"]
     w.push(1, "w", 2, f(1, 1))
-    assert w.pull(1, "w", 2, told=1) == ["w1 w@2 [2.0, 2.0]"]
+    assert w.pull(1, "w", 2, aborts_after=1) == ["w1 w@2 [2.0, 2.0]"]
 
 
-def test_damaged_push_makes_the_round_void_for_all(w: Any) -> None:
+def test_damaged_push_aborts_the_round_for_all(w: Any) -> None:
     """Its worker had counted the round and never pushed it again, so it never ended."""
     w.push(0, "w", 1, f(1))
     w.push(1, "w", 1, f(1, 1))
@@ -103,7 +105,7 @@ def test_damaged_push_makes_the_round_void_for_all(w: Any) -> None:
         (failed,) = w.pull(rank, "w", 1)
         assert "PayloadError key 'w', chunk 0, rank 0" in failed
         w.push(rank, "w", 2, f(2, 2))
-    assert w.pull(0, "w", 2, told=1) == ["w0 w@2 [4.0, 4.0]"]
+    assert w.pull(0, "w", 2, aborts_after=1) == ["w0 w@2 [4.0, 4.0]"]
 
 
 @pytest.mark.parametrize(

@@ -304,7 +304,7 @@ def test_refusals_far_ahead_or_behind_are_ignored(sync: bool) -> None:
     assert harness.values() == [[2.0 if sync else 3.0]], "of an asynchronous key the other rank's push counts"
 
 
-def test_refused_chunk_makes_the_round_of_a_key_that_is_updated_whole_void() -> None:
+def test_refused_chunk_aborts_the_round_of_a_key_that_is_updated_whole() -> None:
     harness = Harness(2, 1, on_one_server=True)
     harness.record()
     harness.both(1, 1.0)
@@ -317,7 +317,7 @@ def test_refused_chunk_makes_the_round_of_a_key_that_is_updated_whole_void() -> 
     assert harness.values() == [[2.0, 2.0], [2.0]]
 
 
-def test_increments_of_a_void_round_stay_in_the_sum() -> None:
+def test_increments_of_an_aborted_round_stay_in_the_sum() -> None:
     """Workers count on it: else every later sum would lack them."""
     harness = Harness(2)
 

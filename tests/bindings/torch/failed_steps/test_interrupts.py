@@ -58,7 +58,7 @@ def training(make_job: Any, regression: Any, monkeypatch: pytest.MonkeyPatch) ->
     return Training(make_job(2, 1), regression)
 
 
-def test_ctrl_c_between_two_gradients_makes_the_step_void_on_all_ranks(training: Training) -> None:
+def test_ctrl_c_between_two_gradients_aborts_the_step_on_all_ranks(training: Training) -> None:
     """The other ranks went on with zeros in place of what lacked, and this one without the step."""
 
     def interrupted(net: Any, optimizer: Any) -> None:

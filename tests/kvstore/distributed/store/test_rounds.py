@@ -1,4 +1,4 @@
-"""A counted round is pushed or void on all ranks: after NaN, after Ctrl-C, after a codec's failure, with any codec."""
+"""A counted round is pushed or aborted on all ranks: after NaN, Ctrl-C or a codec's failure, with any codec."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.distributed import exchange as dist_exchange
+from kvstore.distributed import pushes
 from kvstore.distributed.calls import Budget
-from kvstore.distributed.exchange import refusals
+from kvstore.distributed.pushes import refusals
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.shared_types import Failure
@@ -52,7 +52,7 @@ def test_a_step_with_nan_is_left_out_on_all_ranks(make_job: MakeJob) -> None:
         assert found == [{2.0}, ("v", 1, 1, 2), {6.0}, ("v", 0, 1, 4), {10.0}]
 
 
-def test_a_gradient_far_too_large_leaves_no_trace_in_a_void_round(make_job: MakeJob) -> None:
+def test_a_gradient_far_too_large_leaves_no_trace_in_an_aborted_round(make_job: MakeJob) -> None:
     """What 2bit had kept unsent of it went with the next steps: -32768, -16384, ..."""
     job = make_job(2, 1)
     job.parallel(begin)
@@ -64,13 +64,13 @@ def test_a_gradient_far_too_large_leaves_no_trace_in_a_void_round(make_job: Make
             try:
                 found.append(set(store.pushpull("w", np.full(100, number, np.float32)).tolist()))
             except NonFiniteError:
-                found.append("void")
+                found.append("aborted")
         return found
 
-    assert job.parallel(steps) == [["void", {0.0}, {0.0}, {1.0}]] * 2
+    assert job.parallel(steps) == [["aborted", {0.0}, {0.0}, {1.0}]] * 2
 
 
-def test_a_void_round_is_told_once_and_leaves_the_value(make_job: MakeJob) -> None:
+def test_an_aborted_round_is_reported_once_and_leaves_the_value(make_job: MakeJob) -> None:
     job = make_job(2, 2, chunk_elements=64)
     job.parallel(begin)
     job.parallel(lambda store: store.set_gradient_compression({"type": "fp16"}))
@@ -81,7 +81,7 @@ def test_a_void_round_is_told_once_and_leaves_the_value(make_job: MakeJob) -> No
         assert (values[0] == 14).all() and (values[1] == 14).all()
 
 
-def test_who_only_pushes_hears_of_a_void_round_at_the_next_pull(make_job: MakeJob) -> None:
+def test_a_worker_that_only_pushes_learns_of_an_aborted_round_at_the_next_pull(make_job: MakeJob) -> None:
     job = make_job(2)
     job.parallel(begin)
     job.parallel(lambda store: store.set_gradient_compression({"type": "fp16"}))
@@ -118,7 +118,7 @@ class Ending:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
         self.at = -1
         encode = KeyEncoder._encode_chunk
-        monkeypatch.setattr(dist_exchange, "BATCH_BYTES", 1)
+        monkeypatch.setattr(pushes, "BATCH_BYTES", 1)
 
         def encode_chunk(encoder: KeyEncoder, *args: Any) -> Any:
             self.at -= 1
@@ -231,7 +231,7 @@ def test_a_failure_leaves_increments_and_their_sum_together(
 
     job.parallel(step)
     ending = Ending(monkeypatch, fail)
-    monkeypatch.setattr(dist_exchange, "BATCH_BYTES", 1 << 20)
+    monkeypatch.setattr(pushes, "BATCH_BYTES", 1 << 20)
     ending.at = at
     with pytest.raises(MemoryError):
         step(job.stores[0])

@@ -7,7 +7,8 @@ import pytest
 
 import kvstore
 from kvstore import RowSparse
-from kvstore.distributed.exchange import pull_parts, push_parts
+from kvstore.distributed.destination import pull_parts
+from kvstore.distributed.pushes import push_parts
 from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import ChosenRows, RowPush, TouchedRows
 from kvstore.distributed.startup.assign import assignments, declarations
@@ -42,7 +43,7 @@ def create(cluster):
 def parts_of_push(worker, value, destinations=None):
     key = worker.keys["t"]
     push = RowPush(key, rows_of(TEMPLATE, [value], "t", "push"))
-    return [part for batch in push_parts([(key, push)], destinations, 0) for part in batch]
+    return [part for batch in push_parts([push], destinations, 0) for part in batch]
 
 
 def gradient(rank, step):

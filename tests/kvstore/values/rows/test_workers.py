@@ -61,7 +61,7 @@ def test_rows_that_only_one_worker_pushed_are_not_sent_back_to_it(make_job):
         assert [kv.stats()["keys"][dtype]["pulled_bytes"] / row_bytes for kv in job.stores] == [3, 4]
 
 
-def test_a_worker_without_rows_counts_in_the_average_and_void_rounds_are_reported(make_job):
+def test_a_worker_without_rows_counts_in_the_average_and_aborted_rounds_are_reported(make_job):
     def work(kv):
         kv.set_gradient_compression({"type": "2bit"})
         kv.init({"t": counting(), "dense": np.zeros(4, np.float32)})

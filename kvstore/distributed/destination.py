@@ -1,0 +1,152 @@
+"""Where the values of a pull go, and the parts that request them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from msgspec import structs
+
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.operation import Pull
+from kvstore.distributed.receiver import Receiver
+from kvstore.network.messages import ChunkEntry
+from kvstore.store import Keys
+from kvstore.values.arrays import describe, like, memory_of, write_into
+from kvstore.values.dtypes import NDArray
+from kvstore.values.keys import mirrored
+
+
+class Destination:
+    """Where the pulled chunks of one key go: straight into `out` where its memory allows, else into a new array."""
+
+    def __init__(self, key: DistKey, outs: Sequence[Any]) -> None:
+        self.key = key
+        self.outs = outs
+        self.receiver = key.receiver
+        self._direct = _memory_of(outs[0], key) if len(outs) == 1 else None
+        self.flat = self._direct if self._direct is not None else np.empty(key.elements, key.dtype)
+        self._bytes = self.flat.view(np.uint8)
+
+    @property
+    def parts(self) -> int:
+        """The number of pulls that fill it."""
+        return len(self.key.chunks)
+
+    @property
+    def on_device(self) -> bool:
+        """Whether `finish` writes to a device, which only a caller's thread may do."""
+        if self._direct is not None:
+            return False
+        templates = [describe(out, self.key.key) for out in self.outs] or [self.key.template]
+        return any(template.on_device for template in templates)
+
+    def detach(self) -> None:
+        """Pull into a new array first, and copy from it at the end."""
+        if self._direct is not None:
+            self._direct = None
+            self.flat = np.empty(self.key.elements, self.key.dtype)
+            self._bytes = self.flat.view(np.uint8)
+
+    def entry(self, chunk: int) -> ChunkEntry:
+        """Return what the pull of one chunk asks for."""
+        return self.key.pull_entry(chunk)
+
+    def pulls(self, priority: int) -> Sequence[Pull]:
+        """Return all parts that fill it."""
+        return [self.pull(chunk, priority) for chunk in self.key.chunks]
+
+    def pull(self, chunk: int, priority: int) -> Pull:
+        key = self.key
+        return Pull(
+            server=key.server(chunk),
+            entry=self.entry(chunk),
+            target=self.chunk(chunk),
+            priority=priority,
+            receiver=self.receiver,
+            counters=key.counters,
+            contribution=key.contribution,
+        )
+
+    def chunk(self, chunk: int) -> NDArray:
+        """Return a view of the bytes of one chunk."""
+        part, size = self.key.part(chunk), self.key.dtype.itemsize
+        return self._bytes[part.start * size : part.stop * size]
+
+    def finish(self) -> Any:
+        """Fill and return the outs once all chunks are in. Without outs, return a new array like that of `init`."""
+        key = self.key
+        key.counters.pulls += 1
+        if self._direct is None:
+            for out in self.outs:
+                write_into(out, self.flat, key.key)
+        if self.outs:
+            return self.outs[0] if len(self.outs) == 1 else self.outs
+        if key.template.kind == "numpy":
+            return self.flat.reshape(key.template.shape)
+        return like(key.template, self.flat)
+
+
+class NoDestination(Destination):
+    """For a pull that only waits for the round, because another worker of this machine receives the value."""
+
+    def __init__(self, key: DistKey) -> None:
+        self.key, self.outs, self.receiver = key, (), Receiver()
+        self.flat = np.empty(0, key.dtype)
+        self._direct = self._bytes = self.flat.view(np.uint8)
+
+    def detach(self) -> None:
+        pass
+
+    def entry(self, chunk: int) -> ChunkEntry:
+        return structs.replace(self.key.pull_entry(chunk), empty=True)
+
+    def finish(self) -> None:
+        pass
+
+
+def pull_parts(destinations: Sequence[Destination], priority: int) -> list[Pull]:
+    """Request the values of keys at the version that contains all pushes of this worker."""
+    parts: list[Pull] = []
+    for destination in destinations:
+        parts += destination.pulls(priority)
+        destination.key.pulled_round = destination.key.round
+    return parts
+
+
+def result_of_pull(names: Keys, out: Any, destinations: Sequence[Destination]) -> Any:
+    """Fill the outs of a finished pull, and return the call's result in the form of its `names`."""
+    results = [destination.finish() for destination in destinations]
+    return mirrored(names, results) if out is None else out
+
+
+def avoid_overlap(destinations: Sequence[Destination], values: Sequence[Any]) -> None:
+    """Pull into new arrays first if the pushed array or the `out` of one key overlaps that of another in memory.
+
+    Values are encoded while others are pulled already. The same memory for the value and the out of one key is no
+    trouble: a chunk is pulled after it was pushed.
+    """
+    arrays = [*enumerate(values), *((number, pulled.flat) for number, pulled in enumerate(destinations))]
+    spans = sorted(
+        {(*_span(array), number) for number, array in arrays if isinstance(array, np.ndarray) and array.size}
+    )
+    if any(stop > start for (_, stop, _), (start, _, _) in itertools.pairwise(spans)):
+        for destination in destinations:
+            destination.detach()
+
+
+def _span(flat: NDArray) -> tuple[int, int]:
+    """Return the first address of an array, and the one after its last."""
+    start = int(flat.__array_interface__["data"][0])
+    return start, start + int(flat.nbytes)
+
+
+def _memory_of(out: Any, key: DistKey) -> NDArray | None:
+    """Return a flat view of a host array's memory, or None if there is no such view."""
+    memory = memory_of(out, key.key)
+    if memory is None:
+        return None
+    usable = memory.flags.c_contiguous and memory.flags.aligned and memory.dtype.isnative
+    return memory.reshape(-1) if usable else None

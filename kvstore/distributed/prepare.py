@@ -1,0 +1,186 @@
+"""Validates all gradients of a call before any is sent, and chooses the kind of push for each key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from msgspec import structs
+
+from kvstore.compression.codec import Params
+from kvstore.compression.codecs.sparse import DgcParams
+from kvstore.compression.codecs.twobit import TwoBitParams
+from kvstore.compression.encoder import Prepared
+from kvstore.compression.kernels.choose import encodes_on_device
+from kvstore.compression.policy import RAW, CompressionPolicy
+from kvstore.compression.registry import make_codec
+from kvstore.distributed.key import DistKey
+from kvstore.distributed.pushes import DensePush, EmptyPush, KeyPush, WithheldPush
+from kvstore.distributed.rows.key import RowKey
+from kvstore.distributed.rows.parts import RowPush
+from kvstore.errors import ConfigError, NonFiniteError
+from kvstore.shared_types import Key
+from kvstore.values.contribution import Contribution, PseudoGradient
+from kvstore.values.dtypes import is_float
+from kvstore.values.machine_sum import MachineSum
+from kvstore.values.magnitude import LeftOut
+
+
+def prepare_round(
+    gradients: Sequence[tuple[DistKey, Sequence[Any]]], policy: CompressionPolicy | None, on_device: bool, limit: int
+) -> list[KeyPush]:
+    """Sum over devices and check everything. Errors: as `KeyEncoder.prepare`, and `check_whole` with this `limit`."""
+    dense = {key: arrays for key, arrays in gradients if not key.template.row_sparse}
+    for key in dense:
+        if key.has_aborted_residual:  # the gradient of an aborted round is often a thousand times too large
+            key.encoder.forget_unsent()
+            key.has_aborted_residual = False
+    contribution = _note_contribution(dense, policy)
+    if contribution is not None and contribution.error is not None:
+        return [WithheldPush(key, contribution.error) for key, _ in gradients]
+    pushes = _dense_pushes(dense, policy, on_device, limit)
+    for key, arrays in gradients:
+        if isinstance(key, RowKey):
+            pushes[key] = RowPush(key, arrays[0])
+    return [pushes[key] for key, _ in gradients]
+
+
+class _Gradient(NamedTuple):
+    """The `arrays` of one key, one for each device. They hold the gradients of so many `workers`."""
+
+    key: DistKey
+    arrays: Sequence[Any]
+    params: Params
+    workers: int = 1
+
+
+def _dense_pushes(
+    dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None, on_device: bool, limit: int
+) -> dict[DistKey, KeyPush]:
+    pushes: dict[DistKey, KeyPush] = {}
+    gradients: list[_Gradient] = []
+    for key, arrays in dense.items():
+        params: Params = RAW
+        if policy is not None:
+            params = policy.params_for(key.key, key.elements, key.dtype)
+        value = arrays[0]
+        if not isinstance(value, MachineSum):
+            gradients.append(_Gradient(key, arrays, params))
+        elif value.workers:
+            gradients.append(_Gradient(key, [value.array], _for_sum(params, value.workers), value.workers))
+        else:
+            pushes[key] = EmptyPush(key, value, params.momentum)
+    try:
+        encoded = _prepare_gradients(gradients, on_device)
+    except NonFiniteError as error:
+        if not any(isinstance(arrays[0], MachineSum) for arrays in dense.values()):
+            raise
+        text = f"{error}. This gradient is the sum over all workers of that rank's machine"
+        raise NonFiniteError(text, **error.facts) from None
+    check_whole(zip([gradient.key for gradient in gradients], encoded, strict=True), limit)
+    if policy is not None:
+        policy.watch.look(encoded)  # warns of ill-suited settings
+    for gradient, prepared in zip(gradients, encoded, strict=True):
+        pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
+    return pushes
+
+
+def _prepare_gradients(gradients: Sequence[_Gradient], on_device: bool) -> list[Prepared]:
+    """Check the next round's gradients, and encode those that can be on their PyTorch device. Changes nothing.
+
+    `on_device`: as for `DistKey.reduce`.
+    """
+    tensors = [
+        (key.encoder, arrays[0], params, key.round + 1)
+        for key, arrays, params, _ in gradients
+        if len(arrays) == 1 and encodes_on_device(arrays[0])
+    ]
+    done: dict[Key, Prepared] = {}
+    on_host: dict[Key, Sequence[Any]] = {}
+    if tensors:
+        from kvstore.compression.batched.pushes import Gradient, prepare_on_device  # imports PyTorch
+        from kvstore.compression.batched.transfers import to_host
+
+        done = prepare_on_device([Gradient(*arguments) for arguments in tensors])
+        rest = {encoder.key: tensor for encoder, tensor, _, _ in tensors if encoder.key not in done}
+        on_host = {name: [tensor] for name, tensor in zip(rest, to_host([*rest.values()]), strict=True)}
+    for key, arrays, params, _ in gradients:
+        if key.key not in done:
+            flat = key.reduce(on_host.get(key.key, arrays), on_device)
+            done[key.key] = key.prepare(flat, params)
+    return [done[gradient.key.key] for gradient in gradients]
+
+
+def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:
+    """Give the keys the contribution that their call is, if any. Servers cannot do without an accumulating push."""
+    values = (arrays[0] for arrays in dense.values())
+    contribution = next((value.contribution for value in values if isinstance(value, PseudoGradient)), None)
+    if contribution and policy and any(make_codec(params).accumulates for params in policy.all_params()):
+        contribution = None
+    for key in dense:
+        key.contribution = contribution
+    if contribution is not None:
+        contribution.on_discard = partial(_discard, WeakSet(dense), contribution.magnitude.norm)
+    return contribution
+
+
+def _discard(keys: Iterable[DistKey], norm: float) -> None:
+    for key in keys:
+        key.encoder.forget_unsent()
+        times = 1
+        if key.left_out is not None:
+            times += key.left_out.times
+        key.left_out = LeftOut(times, key.rounds_in_all, norm)
+
+
+def _for_sum(params: Params, workers: int) -> Params:
+    """Scale the settings that are in units of one worker's gradient, so that a sum may send as much as its parts."""
+    if isinstance(params, TwoBitParams) and params.threshold != "auto":
+        return structs.replace(params, threshold=params.threshold * workers)
+    if isinstance(params, DgcParams):
+        return structs.replace(params, clip=params.clip * workers)
+    return params
+
+
+# --- codecs that encode a whole key need all of its chunks on one server ----------------------------------------------
+
+
+def check_placement(policy: CompressionPolicy, keys: Iterable[DistKey]) -> None:
+    """Raise ConfigError if a setting would encode whole a key that lies on several servers already."""
+    for key in (key for key in keys if not key.template.row_sparse):
+        if len(key.servers) > 1 and is_float(key.dtype) and policy.whole(key.key, key.dtype):
+            raise _spread(key, policy.params_for(key.key, key.elements, key.dtype).type)
+
+
+def check_whole(pushes: Iterable[tuple[DistKey, Prepared]], limit: int) -> None:
+    """Raise ConfigError for a push of a whole key that lies on several servers, or that no message can carry.
+
+    Args:
+        pushes: keys and what they are to be encoded as.
+        limit: bytes of the largest payload that a message takes.
+    """
+    for key, prepared in pushes:
+        codec = prepared.codec
+        if codec is None or prepared.parts == len(key.chunks):
+            continue
+        if len(key.servers) > 1:
+            raise _spread(key, codec.params.type)
+        size = prepared.whole_bytes
+        # A frame may have 8 bytes for each element of a chunk, and the setting has to be a multiple of 64.
+        if size > limit:
+            raise ConfigError(
+                f"key {key.key!r}: as a whole array, its {codec.params.type!r} payload may take {size} bytes, but the "
+                f"message size limit is {limit}: set KVSTORE_CHUNK_ELEMENTS to at least {-(-size // 512) * 64} for "
+                "every process, or choose another codec for this key with per_key",
+                key=key.key,
+            )
+
+
+def _spread(key: DistKey, codec: str) -> ConfigError:
+    return ConfigError(
+        f"compression {codec!r} encodes whole keys, but key {key.key!r} is already sharded across {len(key.servers)} "
+        "servers: call set_gradient_compression before init, or choose another codec for this key with per_key",
+        key=key.key,
+    )

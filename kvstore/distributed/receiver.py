@@ -1,0 +1,168 @@
+"""Reads the values that servers send: uncompressed ones, and differences to the copy that a worker holds."""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+from msgspec import structs
+
+from kvstore.compression.codec import Codec, Context, Payload
+from kvstore.compression.copies import add_difference
+from kvstore.compression.registry import codec_named
+from kvstore.errors import ProtocolError, UnknownNameError
+from kvstore.network.messages import ChunkEntry, ValueEntry
+from kvstore.network.wire import frame_bytes
+from kvstore.shared_types import Frame, Key
+from kvstore.values.chunks import chunk_count, chunk_range
+from kvstore.values.dtypes import DType, NDArray
+
+
+class Receiver:
+    """Asks for the chunks of a key and reads the answers. This one takes raw values; `HeldCopy` takes any."""
+
+    credit = 1
+    """The credit of pulls counts uncompressed bytes. These pulls get this many times as much."""
+    late = False
+    """Whether an answer has said that the key's rounds continue without this worker."""
+
+    def lend(self) -> NDArray | None:
+        """Return the copy of the value, if this receiver keeps one."""
+        return None
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        """Return what to send for a pull, at the moment when it leaves."""
+        return entry
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        """Return the bytes of the chunk that has arrived. Raises ProtocolError."""
+        if value.codec != "none":
+            raise _refused(value, f"it has {frame_bytes(frame)} bytes of {value.codec}, but was requested uncompressed")
+        return np.frombuffer(frame, np.uint8)
+
+    def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        """Write the chunk that has arrived. Raises ProtocolError or PayloadError before anything is written."""
+        self.late |= value.late
+        data = self.take(value, frame)
+        if data.size != target.size:
+            text = f"chunk {value.asked.chunk} of key {value.asked.key!r} arrived with {data.size} bytes"
+            raise ProtocolError(f"{text}, expected {target.size}", key=value.asked.key)
+        target[:] = data
+
+
+class HeldCopy(Receiver):
+    """What a worker holds of a key whose pulls are compressed, with each chunk's version.
+
+    An optimizer's value arrives as a difference to the version before, and users change the arrays that they pull into.
+    So the worker keeps a flat copy, equal on all workers, and a pull ends with copying from it. A sum arrives whole
+    instead: it is decoded straight into the target, and only its payload is kept. All of this belongs to the worker's
+    thread.
+    """
+
+    credit = 8
+
+    def __init__(self, key: Key, elements: int, dtype: DType, chunk_elements: int) -> None:
+        self._key = key
+        self._elements, self._dtype, self._chunk_elements = elements, dtype, chunk_elements
+        self._versions: dict[int, int] = {}
+        self._values: NDArray | None = None
+        self._payloads: dict[int, tuple[Codec, Payload]] = {}
+        """The chunks that are held as the payload of a whole value, and not in `_values`."""
+        self._lent = False
+        self._detached: dict[int, NDArray] = {}
+        """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
+
+    def version(self, chunk: int) -> int:
+        """Return the version of a chunk that is here, 0 for none."""
+        return self._versions.get(chunk, 0)
+
+    def lend(self) -> NDArray | None:
+        """Return the copy to a caller who never writes to it; None if it is incomplete or lent already.
+
+        From now on it changes only by pulls that have it as their `out`.
+        """
+        if self._lent or self._payloads or len(self._versions) < chunk_count(self._elements, self._chunk_elements):
+            return None
+        self._lent = True
+        return self._values
+
+    def ask(self, entry: ChunkEntry) -> ChunkEntry:
+        return structs.replace(entry, held=self.version(entry.chunk))
+
+    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+        target = np.empty(self._context(value.asked.chunk).n, self._dtype).view(np.uint8)
+        self.fill(value, frame, target)
+        return target
+
+    def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
+        """Bring a chunk to the version that has arrived, and write it. After an error the copy is unchanged."""
+        self.late |= value.late
+        chunk, out = value.asked.chunk, target.view(self._dtype)
+        held, context = self.version(chunk), self._context(chunk)
+        if value.version == held and chunk in self._payloads:
+            add_difference(out, *self._payloads[chunk], context, from_zero=True)
+        elif value.version == held:
+            out[:] = self._array(context)
+        elif value.codec == "none":
+            if frame_bytes(frame) != out.nbytes:
+                raise _refused(value, f"it has {frame_bytes(frame)} bytes, expected {out.nbytes}")
+            self._payloads.pop(chunk, None)
+            copy = self._to_change(context, out)
+            copy.view(np.uint8)[:] = np.frombuffer(frame, np.uint8)
+            out[:] = copy
+        elif value.base == 0:
+            whole = _codec_of(value, value.codec), Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
+            add_difference(out, *whole, context, from_zero=True)
+            self._payloads[chunk] = whole
+            if len(self._payloads) == chunk_count(self._elements, self._chunk_elements):
+                self._values, self._detached, self._lent = None, {}, False
+        elif value.base == held:
+            copy = self._to_change(context, out)
+            if value.missed:
+                copy[:] = _with_differences(copy, value, frame, context)
+            else:
+                add_difference(copy, _codec_of(value, value.codec), Payload(frame, value.meta), context)
+            out[:] = copy
+        else:
+            raise _refused(value, f"it is a delta against version {value.base}, but this worker has version {held}")
+        self._versions[chunk] = value.version
+
+    def _context(self, chunk: int) -> Context:
+        start, stop = chunk_range(chunk, self._elements, self._chunk_elements)
+        return Context(self._key, stop - start, chunk, start, dtype=self._dtype)
+
+    def _array(self, context: Context) -> NDArray:
+        if self._values is None:
+            self._values = np.zeros(self._elements, self._dtype)
+        return self._detached.get(context.chunk, self._values[context.offset : context.offset + context.n])
+
+    def _to_change(self, context: Context, out: NDArray) -> NDArray:
+        """Return the chunk's current value, in memory that a pull into `out` may change."""
+        whole, copy = self._payloads.pop(context.chunk, None), self._array(context)
+        if self._lent and context.chunk not in self._detached and not np.may_share_memory(copy, out):
+            copy = self._detached[context.chunk] = copy.copy()
+        if whole is not None:
+            add_difference(copy, *whole, context, from_zero=True)
+        return copy
+
+
+def _with_differences(held: NDArray, value: ValueEntry, frame: Frame, context: Context) -> NDArray:
+    """Return a new array: the chunk after the differences of several rounds, added one by one as the server did."""
+    result, data = held.copy(), np.frombuffer(frame, np.uint8)
+    if (rest := data.size - sum(missed.size for missed in value.missed)) < 0:
+        raise _refused(value, f"its {data.size} bytes are fewer than its {len(value.missed)} missed updates have")
+    for codec, meta, size in [*map(structs.astuple, value.missed), (value.codec, value.meta, rest)]:
+        add_difference(result, _codec_of(value, codec), Payload(data[:size].copy(), meta), context)
+        data = data[size:]
+    return result
+
+
+def _codec_of(value: ValueEntry, name: str) -> Codec:
+    try:
+        return codec_named(name)
+    except UnknownNameError as error:
+        raise _refused(value, str(error)) from None
+
+
+def _refused(value: ValueEntry, reason: str) -> ProtocolError:
+    text = f"the pulled value of key {value.asked.key!r}, chunk {value.asked.chunk}, is invalid: {reason}"
+    return ProtocolError(text, key=value.asked.key)
