@@ -30,6 +30,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "bindings/",
         "compression/batched/",
         "compression/kernels/torch/",
+        "kvstore/compat/discovery.py",
         "kvstore/compat/torch_files.py",
         "kvstore/launchers/process_group.py",
         "kvstore/launchers/torchrun.py",

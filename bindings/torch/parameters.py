@@ -143,6 +143,14 @@ class Parameters:
         self.frozen.update(frozen)
         return change if defined or gone else None
 
+    @property
+    def module(self) -> nn.Module | None:
+        """The model as a module; None if only its parameters were given."""
+        for candidate in (self._model, self.source):
+            if isinstance(candidate, nn.Module):
+                return candidate
+        return None
+
     def count_as_trained(self, names: Iterable[str]) -> None:
         """Make the next `refresh` treat these frozen parameters as if they had been frozen later."""
         self.tensors = self.tensors | {name: self.frozen[name] for name in names if name in self.frozen}
@@ -150,6 +158,11 @@ class Parameters:
     def fits(self, name: str) -> bool:
         """Whether a trained tensor has the shape and dtype that it had at the last `refresh`."""
         return (self.tensors[name].shape, self.tensors[name].dtype) == self._forms[name]
+
+    def names_in(self, optimizer: torch.optim.Optimizer) -> list[str]:
+        """Return the names of the trained tensors that an optimizer updates."""
+        tensors = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        return [self.names[id(tensor)] for tensor in tensors if id(tensor) in self.names]
 
     def untracked(self, optimizer: torch.optim.Optimizer) -> list[Tensor]:
         """Return the tensors that an optimizer is about to update, and that have never been among these."""

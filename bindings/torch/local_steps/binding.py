@@ -23,7 +23,8 @@ from kvstore.bindings.torch.edits import check_switch, fingerprint
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
-from kvstore.bindings.torch.local_steps.recovery import optimizers_of, recover
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.recovery import recover
 from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.samples import Samples
@@ -38,7 +39,8 @@ from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
-from torch import Tensor
+from torch import Tensor, nn
+from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")
 C = TypeVar("C", CheckpointReader, CheckpointWriter)
@@ -48,7 +50,7 @@ class LocalSteps:
     """Trains replicas of a model independently, and synchronizes every `sync_every` steps (DiLoCo, arXiv 2311.08105)::
 
         inner = torch.optim.AdamW(model.parameters())
-        local = LocalSteps(model, sync_every=100)
+        local = LocalSteps(model, optimizer=inner, sync_every=100)
         local.register_state(inner)                         # included in checkpoints
         for images, labels in loader:                       # this process's shard of the data
             loss(model(images), labels).backward()
@@ -80,6 +82,8 @@ class LocalSteps:
         fragments: int = 1,
         balance: bool = False,
         *,
+        optimizer: Optimizer | Iterable[Optimizer] | None = None,
+        ddp: nn.Module | Iterable[nn.Module] | None = None,
         sync_every: int | None = None,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
@@ -94,6 +98,11 @@ class LocalSteps:
     ) -> None:
         """Args:
             model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
+            optimizer: the inner optimizer, or a sequence of them; () if there is none yet (see `add_optimizer`). Its
+                steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
+                includes it in checkpoints. With None, all optimizers of the process are hooked and searched for.
+            ddp: the DDP wrapper, or a sequence of them, if `model` neither is nor contains it; () if there is none.
+                With None, a process that has a process group is searched for wrappers of the model.
             kvstore: a synchronous store, or the name of one; no other binding may use it.
             replica_size: the number of consecutive ranks to which a DDP over all processes is narrowed. None: each
                 machine is a replica, or each process if there is only one machine.
@@ -121,7 +130,8 @@ class LocalSteps:
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)
-        self._parameters, ddps = parameters_of(model, exclude)
+        self._optimizers = InnerOptimizers(optimizer)
+        self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         check_left_alone(self._parameters, ddps)
         layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
@@ -198,12 +208,21 @@ class LocalSteps:
         Returns:
             {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
-            training, including compression, stragglers, and the script's frequent collectives across replicas.
+            training, including compression and stragglers.
         """
         return {
             "rounds": self._status.rounds,
-            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds + self._watch.seconds},
+            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds},
         }
+
+    def add_optimizer(self, *optimizers: Optimizer) -> None:
+        """Give inner optimizers that were created later, before their first step. Not a collective.
+
+        Raises:
+            ParameterError: one is not a `torch.optim.Optimizer`, or a framework's wrapper of one.
+        """
+        self._check_open()
+        self._optimizers.add(optimizers)
 
     def register_state(self, *stateful_objects: Any) -> None:
         """Include more of this process's state in checkpoints than the model: `local.register_state(inner, scheduler)`.
@@ -261,7 +280,6 @@ class LocalSteps:
         `kvstore.LocalSteps.finish`. Raises as `step`.
         """
         self._refresh()
-        self._watch.pause()
         self._run_round(Worker.finish)
 
     def restart(self, steps: int = 0) -> None:
@@ -276,10 +294,10 @@ class LocalSteps:
 
         It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
         """
-        self._watch.pause()
         if not self._closed:
             self._run_on_worker(Worker.close)
             self._closed, self._worker = True, None
+            self._optimizers.close()
             self._layout.close()
 
     def set_weights(self) -> None:
@@ -351,7 +369,9 @@ class LocalSteps:
 
     def _start_worker(self, settings: Mapping[str, Any], sync_frozen: bool, detect_edits: bool) -> None:
         if (store := self._layout.store) is not None:
-            self._worker = Worker(store, self._parameters, settings, sync_frozen=sync_frozen, detect_edits=detect_edits)
+            self._worker = Worker(
+                store, self._parameters, self._optimizers, settings, sync_frozen=sync_frozen, detect_edits=detect_edits
+            )
 
     def _run_on_worker(self, action: Callable[[Worker], Any]) -> Any:
         """Call `action` in the replica's workers, and return the result of this process's. Errors reach all."""
@@ -389,7 +409,7 @@ class LocalSteps:
             with nullcontext() if self._samples is None else self._samples.round():
                 self._run_and_broadcast(action)
             if self._worker is None and self.times_left_out > times_left_out:
-                recover(self._parameters)
+                recover(self._parameters, self._optimizers)
         finally:
             self._wait_seconds += time.monotonic() - began
 
@@ -415,8 +435,8 @@ class LocalSteps:
         reshard(self._parameters.source if model is None else model)
         if change := self._parameters.refresh(model):
             self._run_and_broadcast(lambda worker: worker.rebind(change))
-        if self._layout.narrow_new_wrappers(self._parameters):
-            check_late_wrapper(self._parameters)
+        if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
+            check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
 
     def _register(self, stateful_objects: Iterable[Any], is_excluded_state: bool = False) -> None:
         if not self._layout.has_followers:
@@ -444,7 +464,7 @@ class LocalSteps:
             self._view.refresh()
 
     def _writer(self, stateful_objects: tuple[Any, ...]) -> CheckpointWriter:
-        if not (stateful_objects or self._registered) and optimizers_of(self._parameters):
+        if not (stateful_objects or self._registered) and self._optimizers.with_state(self._parameters):
             log.warning(
                 "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
                 "optimizer when you save and load, or call local.register_state(optimizer)"

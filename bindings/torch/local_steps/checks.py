@@ -16,6 +16,7 @@ from pathlib import Path
 from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.edits import FrozenEdits
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
+from kvstore.bindings.torch.parameters import Parameters
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.runtime.thread import AtExit
 from kvstore.store import KVStore
@@ -88,10 +89,10 @@ class CheckpointCheck:
 class FrozenEditCheck:
     """Gives all workers rank 0's values of the frozen parameters that all of them edited."""
 
-    def __init__(self, store: KVStore, board: NoticeBoard, frozen: Mapping[str, Tensor], enabled: bool) -> None:
-        """`frozen` is read again at each call."""
+    def __init__(self, store: KVStore, board: NoticeBoard, parameters: Parameters, enabled: bool) -> None:
+        frozen = parameters.frozen
         self._store, self._board, self._frozen = store, board, frozen
-        self._edits = FrozenEdits(frozen, enabled and store.num_workers > 1)
+        self._edits = FrozenEdits(frozen, enabled and store.num_workers > 1, parameters)
         self._pending: list[str] = []
         self._interval = 0
         """The interval in which the pending edit was detected."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
-from kvstore.bindings.torch.local_steps.wrappers import ranks_of, wrappers_of
+from kvstore.bindings.torch.local_steps.wrappers import Wrappers, ranks_of
 from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors
 from kvstore.errors import ConfigError
 from torch import Tensor, nn
@@ -15,12 +15,13 @@ from torch import Tensor, nn
 log = logging.getLogger("kvstore")
 
 
-def parameters_of(model: Source, exclude: Exclude) -> tuple[Parameters, list[Any]]:
-    """Return the model's tensors and its DDP wrappers. An empty `exclude` shares the tensors outside of DDP."""
+def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters, Wrappers, list[Any]]:
+    """Return the model's tensors, its `Wrappers`, and the current ones. `exclude=()` shares tensors outside of DDP."""
     is_collection = isinstance(exclude, Iterable) and not isinstance(exclude, str | nn.Module | Tensor)
     items: list[Any] = [] if exclude is None else [*exclude] if is_collection else [exclude]
     parameters = Parameters(model, items)
-    ddps = wrappers_of(parameters)
+    wrappers = Wrappers(ddp, parameters)
+    ddps = wrappers.of(parameters)
     outside = _outside_of(ddps, parameters.source) if items or exclude is None else []
     if names := _shared_names(parameters, outside):
         _warn(
@@ -30,7 +31,7 @@ def parameters_of(model: Source, exclude: Exclude) -> tuple[Parameters, list[Any
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if names or ignored:
         parameters = Parameters(parameters.source, [*items, *outside, *ignored])
-    return parameters, ddps
+    return parameters, wrappers, ddps
 
 
 def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
@@ -45,9 +46,8 @@ def check_left_alone(parameters: Parameters, ddps: Iterable[Any]) -> None:
             )
 
 
-def check_late_wrapper(parameters: Parameters) -> None:
+def check_late_wrapper(parameters: Parameters, ddps: list[Any]) -> None:
     """Call it when DDP has wrapped the model after `LocalSteps` was created."""
-    ddps = wrappers_of(parameters)
     check_left_alone(parameters, ddps)
     if names := _shared_names(parameters, [*_outside_of(ddps, parameters.source), *_ignored_by(ddps)]):
         _warn(names, "but LocalSteps shares them between the ranks. If each rank has its own, name them in `exclude`")
@@ -65,7 +65,7 @@ def _shared_names(parameters: Parameters, parts: Iterable[nn.Module | Tensor]) -
 
 
 def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
-    """Return the parameters and buffers that these wrappers were told to ignore."""
+    """Return the parameters and buffers that these wrappers are set to ignore."""
     return [
         tensor
         for ddp in ddps

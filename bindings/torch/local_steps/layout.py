@@ -97,7 +97,11 @@ class Layout:
         shards = wrappers.sharding_ranks(parameters)
         check_averaging(parameters.source)
         if not ddps and (replica_size or 1) not in (1, len(shards)):
-            raise refused("replica_size", replica_size, "None, since no DDP wraps the model: wrap it first")
+            raise refused(
+                "replica_size",
+                replica_size,
+                "None, since no DDP wraps the model: wrap it first, and pass the wrapper as `ddp`",
+            )
         self.rank, self.processes = rank_and_size() or (0, 1)
         self.index, self.count = 0, 1
         if self.processes == 1:
@@ -140,14 +144,16 @@ class Layout:
         within_replica = partial(self.replica.run_on_all_ranks, action)
         self.replica.run_on_all_ranks(partial(workers.run_on_all_ranks, within_replica, topic, context))
 
-    def narrow_new_wrappers(self, parameters: Parameters) -> bool:
+    def narrow_new_wrappers(self, parameters: Parameters, ddp_wrappers: wrappers.Wrappers) -> bool:
         """Narrow each DDP that has wrapped the model since the last call, and return whether there is one.
 
         Raises as the constructor.
         """
         for ddp in self._narrowed_wrappers:
             wrappers.check_hooks(ddp)
-        ddps = wrappers.wrappers_of(parameters, self._seen_wrappers) if self._replicas else []
+        if not self._replicas:
+            return False
+        ddps = ddp_wrappers.of(parameters, self._seen_wrappers)
         self._narrow(ddps)
         return bool(ddps)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 import torch
-from kvstore.bindings.torch.instances import instances_of
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
 
 log = logging.getLogger("kvstore")
@@ -13,30 +13,18 @@ log = logging.getLogger("kvstore")
 RECOVERY = "The state of its inner optimizer is reset"
 
 
-def recover(parameters: Parameters) -> None:
+def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
     """Give the optimizers fresh state and repair the buffers.
 
     Finite state goes too: after a huge gradient, momentum would repeat the fault, and Adam would stall.
     """
-    for optimizer, with_state in optimizers_of(parameters).items():
-        for parameter in with_state:
-            _reset_state(optimizer, parameter)
+    for optimizer, parameter in optimizers.with_state(parameters):
+        _reset_state(optimizer, parameter)
     if isinstance(parameters.source, torch.nn.Module):
         for module in parameters.source.modules():
             _repair_buffers(module)
     if names := [name for name, tensor in parameters.excluded.items() if not _is_finite(tensor)]:
         log.error("the excluded parameter %r is NaN or infinite, and no other worker has a copy: restore it", names[0])
-
-
-def optimizers_of(parameters: Parameters) -> dict[torch.optim.Optimizer, list[torch.Tensor]]:
-    """Return the optimizers of this process, registered or not, and the parameters for which each has state."""
-    trained = set(map(id, [*parameters.tensors.values(), *parameters.excluded.values()]))
-    found = {
-        optimizer: [parameter for parameter in optimizer.state if id(parameter) in trained]
-        for optimizer in instances_of(torch.optim.Optimizer)
-        if "state" in vars(optimizer)  # a wrapper has none of its own
-    }
-    return {optimizer: with_state for optimizer, with_state in found.items() if with_state}
 
 
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:

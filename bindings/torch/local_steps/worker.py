@@ -21,6 +21,7 @@ from kvstore.bindings.torch.edits import Edits
 from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck, reconcile_frozen
 from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.notices import NoticeBoard
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
@@ -60,6 +61,7 @@ class Worker:
         self,
         store: KVStore,
         parameters: Parameters,
+        optimizers: InnerOptimizers,
         settings: Mapping[str, Any],
         *,
         sync_frozen: bool,
@@ -67,6 +69,7 @@ class Worker:
     ) -> None:
         """Give the model rank 0's values, or those of a resumed job. `settings` are passed to `kvstore.LocalSteps`."""
         self.kvstore = store
+        self._optimizers = optimizers
         self._parameters, self._settings = parameters, settings
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
@@ -95,13 +98,14 @@ class Worker:
                 self._registered_state.add(parameters.source)  # its buffers
         board = NoticeBoard(store)  # also holds all workers until the slowest has received the model
         self._checkpoint_check = CheckpointCheck(store, board)
-        self._frozen_check = FrozenEditCheck(store, board, parameters.frozen, detect_edits)
+        self._frozen_check = FrozenEditCheck(store, board, parameters, detect_edits)
         self._final_state = FinalState(store, parameters)
 
         if (progress := self._registered_state.add_to_save(PROGRESS, self.progress)) is not None:
             self._restore_progress(progress)
         self._edits = Edits(parameters, resumed=self._just_resumed, enabled=detect_edits)
-        self._edits.watch_optimizers(self._local.set_weights)
+        self._edits.on_update = self._local.set_weights
+        optimizers.observe(self._edits)
         self._registered_state.after_load(self._after_store_load)
 
     @property
@@ -164,14 +168,14 @@ class Worker:
     def restart(self, steps: int) -> list[str]:
         self._checkpoint_check.flush()
         self.release_keys()
-        self._edits.watch_optimizers(None)
+        self._edits.on_update = None
         del self._local  # frees its copies of the model first
         self._local = ArrayLocalSteps(self.kvstore, self._tensors(), **self._settings)
         if self.sample_rider is not None:
             self._local.attach(self.sample_rider)
         self._local.steps, self._local.recovery, self._local.times_left_out = steps, RECOVERY, self._times_left_out
         record_round(self.kvstore, steps)
-        self._edits.watch_optimizers(self._local.set_weights)
+        self._edits.on_update = self._local.set_weights
         self._accept_loaded_weights()
         return self._equalize()
 
@@ -272,7 +276,7 @@ class Worker:
     def _recover_if_left_out(self) -> None:
         if self._local.times_left_out > self._times_left_out:
             self._times_left_out = self._local.times_left_out
-            recover(self._parameters)
+            recover(self._parameters, self._optimizers)
 
     def _prepare_round(self) -> None:
         self._byte_counts = None

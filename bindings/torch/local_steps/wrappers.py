@@ -1,24 +1,19 @@
-"""Finds the DDP wrappers and the FSDP2 sharding of a model, and narrows a DDP's all-reduce to one replica.
-
-Frameworks often hand out only the inner module, which does not know its wrapper. So wrappers are found by their
-parameters: the existing ones among all objects of the process, later ones by a global hook. The model is not changed.
-"""
+"""The DDP wrappers and the FSDP2 sharding of a model, and how a DDP's all-reduce is narrowed to one replica."""
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Iterable
-from functools import cache
+from collections.abc import Container, Iterable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
-from kvstore.bindings.torch.instances import instances_of
-from kvstore.bindings.torch.parameters import Parameters, is_sharded
+from kvstore.bindings.torch.parameters import Parameters, is_sharded, refused
 from kvstore.bindings.torch.sharding import independent_shards
+from kvstore.compat import discovery
 from kvstore.errors import ConfigError
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 _MESH_REMEDY = (
     "Shard it within each machine only: mesh = init_device_mesh('cuda', (machines, devices), "
@@ -26,29 +21,54 @@ _MESH_REMEDY = (
 )
 
 
-@cache
-def _all_wrappers() -> WeakSet[Any]:
-    found = WeakSet(instances_of(nn.parallel.DistributedDataParallel))
+class Wrappers:
+    """A model's DDP wrappers: those in the argument `ddp`, and those that the model is or contains.
 
-    def note(module: nn.Module, name: str, submodule: nn.Module) -> None:
-        if isinstance(module, nn.parallel.DistributedDataParallel):
-            found.add(module)
+    They are held weakly, because a wrapper that the script has discarded must stop all-reducing.
+    """
 
-    nn.modules.module.register_module_module_registration_hook(note)
-    return found
+    def __init__(self, given: nn.Module | Iterable[nn.Module] | None, parameters: Parameters) -> None:
+        """Raises ParameterError if one is not a DDP wrapper of these parameters."""
+        self._are_given = given is not None
+        self._given: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        """An ordered set: all processes must handle the wrappers in the same order."""
+        if given is None:
+            given = []
+        elif isinstance(given, nn.Module) or not isinstance(given, Iterable):
+            given = [given]
+        for module in given:
+            found = _contained_in(module)  # `torch.compile` may be around the wrapper
+            if not found:
+                allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
+                raise refused("ddp", type(module).__name__, allowed)
+            if not any(_reduces_some(ddp, parameters) for ddp in found):
+                raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
+            self._given.update(dict.fromkeys(found))
+
+    def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
+        """Return the wrappers that all-reduce some of these parameters, except the `known` ones."""
+        if not (dist.is_available() and dist.is_initialized()):
+            return []
+        for ddp in _contained_in(parameters.source):
+            self._given[ddp] = None
+            self._are_given = True
+
+        def is_wanted(ddp: Any) -> bool:
+            return ddp not in known and bool(ranks_of(ddp)) and _reduces_some(ddp, parameters)
+
+        if self._are_given:
+            return [ddp for ddp in self._given if is_wanted(ddp)]
+        return discovery.find_ddp_wrappers(is_wanted)
 
 
-def wrappers_of(parameters: Parameters, known: Iterable[Any] = ()) -> list[Any]:
-    """Return the DDP wrappers that all-reduce some of these parameters, except the `known` ones."""
-
-    def search() -> list[Any]:
-        new = [ddp for ddp in _all_wrappers() if ddp not in known and hasattr(ddp, "reducer") and ranks_of(ddp)]
-        return [ddp for ddp in new if any(id(tensor) in parameters.names for tensor in ddp.parameters())]
-
-    if not (dist.is_available() and dist.is_initialized() and search()):
+def _contained_in(model: object) -> list[Any]:
+    if not isinstance(model, nn.Module):
         return []
-    gc.collect()  # a discarded wrapper may linger in some processes and not in others
-    return search()
+    return [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+
+
+def _reduces_some(ddp: Any, parameters: Parameters) -> bool:
+    return any(id(tensor) in parameters.names for tensor in ddp.parameters())
 
 
 def ranks_of(ddp: Any) -> list[int]:

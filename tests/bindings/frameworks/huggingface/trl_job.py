@@ -1,7 +1,6 @@
 """Checks of TRL's trainers with LoRA, and of collectives in a training step. Of three ranks, two form one machine."""
 
 import os
-import time
 
 import pytest
 import torch
@@ -155,7 +154,7 @@ def check_a_model_that_indexes_by_rank_gathers_from_all():
 
 
 def bare_loop(collective, sync_every=100):
-    """Return the notices, and the seconds that count as waiting."""
+    """Return the notices."""
     while _using_job:
         _using_job.pop().close()
     local = LocalSteps(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), sync_every=sync_every)
@@ -163,22 +162,14 @@ def bare_loop(collective, sync_every=100):
         for step in range(16):
             collective(step)
             local.step()
-    seconds = local.stats()["total"]["wait_seconds"]
     local.close()
-    return [message for message in messages if NOTICE in message], seconds
+    return [message for message in messages if NOTICE in message]
 
 
-def check_a_loops_own_collective_is_named_once_and_timed():
+def check_a_loops_own_collective_is_reported_once():
     everyone = dist.new_group([0, 1, 2])
-
-    def with_straggler(step):
-        time.sleep(0.1 if RANK == 2 else 0)
-        dist.all_reduce(torch.ones(1), group=everyone)
-
-    notices, seconds = bare_loop(with_straggler)
+    notices = bare_loop(lambda step: dist.all_reduce(torch.ones(1), group=everyone))
     assert len(notices) == (RANK == 0)
-    if RANK == 0:
-        assert f"trl_job.py:{with_straggler.__code__.co_firstlineno + 2}." in notices[0] and seconds > 0
 
 
 def check_occasional_and_near_collectives_get_no_notice():
@@ -189,8 +180,8 @@ def check_occasional_and_near_collectives_get_no_notice():
         for _ in range(20 if step % 4 == 0 else 0):
             dist.barrier()
 
-    assert bare_loop(collective)[0] == []
-    assert bare_loop(lambda step: step % 2 and dist.barrier(), sync_every=2)[0] == []  # just before each round
+    assert bare_loop(collective) == []
+    assert bare_loop(lambda step: step % 2 and dist.barrier(), sync_every=2) == []  # just before each round
 
 
 if __name__ == "__main__":

@@ -9,8 +9,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.instances import instances_of
 from kvstore.bindings.torch.local_steps.layout import split
+from kvstore.compat.discovery import instances_of
 from kvstore.errors import ParameterError
 
 PROGRAM = str(Path(__file__).with_name("machines.py"))

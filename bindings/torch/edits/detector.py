@@ -1,38 +1,24 @@
-"""Detects edits: changes to a model's weights that no optimizer made, such as `load_state_dict` or pruning.
-
-PyTorch's version counters miss changes through `.data`, and count a swap that was undone. So values are compared, by a
-fingerprint that costs one read of the tensor: a random projection. The distance between two fingerprints estimates
-that between the tensors. Global hooks take them before and after the step of any optimizer.
-"""
+"""Decides which changes of the trained parameters are external updates, from fingerprints around optimizer steps."""
 
 from __future__ import annotations
 
 import logging
 import math
-import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from functools import cache
-from typing import Any
 
 import torch
-from kvstore.bindings.torch.instances import instances_of
+from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms
+from kvstore.bindings.torch.edits.hooks import StepHooks
+from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
+from kvstore.compat import discovery
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.weak import WeakTensorKeyDictionary
 
 log = logging.getLogger("kvstore")
 
-ROUNDING = 1e-6
-"""A fingerprint may change by this share of its norm when it is computed on another device."""
-BLOCK = 256
-"""Elements of a large tensor to each element of its fingerprint."""
 RECURRING = 20
 """An edit of the whole model that repeats within this many steps is part of the optimizer, as Lookahead's is."""
-
-_WATCHING: set[weakref.ref[Edits]] = set()
-_RENORMALIZED: Any = WeakTensorKeyDictionary()
 
 
 @dataclass
@@ -72,7 +58,8 @@ class Edits:
         self._parameters = parameters
         self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
-        self._on_update: Callable[[dict[str, Tensor]], object] | None = None
+        self.on_update: Callable[[dict[str, Tensor]], object] | None = None
+        """Gets the tensors of each external update at once, before a step changes them."""
         self.untracked: list[Tensor] = []
         """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
         self._updates: dict[str, None] = {}
@@ -81,21 +68,15 @@ class Edits:
         self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
         self.accept(parameters.tensors)
 
-    def watch_optimizers(self, on_update: Callable[[dict[str, Tensor]], object] | None = None) -> None:
-        """Call `detect` before each step of an optimizer that has some of the parameters, while this object lives.
-
-        `on_update` gets the tensors at once, before the step changes them.
-        """
-        self._on_update = on_update
-        _register_hooks()
-        _WATCHING.add(weakref.ref(self, _WATCHING.discard))
+    def watch_optimizers(self) -> None:
+        self._all_hooked = discovery.AllOptimizerHooks(StepHooks(self))
 
     def accept(self, names: Iterable[str]) -> None:
         """Take the current values of these parameters as known; call it after writing to them."""
         tensors = self._parameters.tensors
         for name in names if self._enabled else ():
             current, track = fingerprint(tensors[name]), self._tracks.get(name)
-            if track is not None and _comparable(track.fingerprint, current):
+            if track is not None and are_comparable(track.fingerprint, current):
                 track.fingerprint = current
             else:
                 self._tracks[name] = _Track(current, *(torch.zeros_like(current) for _ in range(3)))
@@ -111,20 +92,20 @@ class Edits:
             if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
                 self.accept([name])
                 del found[name]
-            elif not _comparable(track.fingerprint, current):
+            elif not are_comparable(track.fingerprint, current):
                 track.fingerprint, track.step = track.fingerprint.to(current), track.step.to(current)
                 track.window, track.last_window = track.window.to(current), track.last_window.to(current)
         sizes = norms([current - self._tracks[name].fingerprint for name, current in found.items()])
         edited = {name: size for name, size in zip(found, sizes, strict=True) if size}
         for name, current in found.items():
             self._tracks[name].fingerprint = current
-        tables = _renormalized({name: tensors[name] for name in edited})
+        tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
         others = {name: size for name, size in edited.items() if name not in tables}
         large = self._large(others, len(found) - len(tables)) if others else []
         updates = self._undone_if_resumed(large + tables if 2 * len(large) > len(found) - len(tables) else large, found)
         self._updates |= dict.fromkeys(updates)
-        if updates and self._on_update is not None:
-            self._on_update({name: as_stored(tensors[name]) for name in updates})
+        if updates and self.on_update is not None:
+            self.on_update({name: as_stored(tensors[name]) for name in updates})
         return updates
 
     def fingerprints(self) -> dict[str, Tensor]:
@@ -151,20 +132,26 @@ class Edits:
         for track in self._tracks.values():
             track.last_window, track.window = track.window, torch.zeros_like(track.window)
 
-    def before_step(self, optimizer: torch.optim.Optimizer, names: Sequence[str]) -> None:
-        self.untracked = self._parameters.untracked(optimizer)
-        self.detect(names)
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Call `detect` for the optimizer's parameters, before its step changes them."""
+        names = self._parameters.names_in(optimizer)
+        if names:
+            self.untracked = self._parameters.untracked(optimizer)
+            self.detect(names)
 
-    def after_step(self, names: Sequence[str]) -> None:
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Count the changes since `before_step` as training."""
+        names = self._parameters.names_in(optimizer)
+        if not names or not self._enabled:
+            return
         self._since_whole += 1
-        for name in names if self._enabled else ():
-            track, current = self._tracks[name], fingerprint(self._parameters.tensors[name])
-            track.step, track.fingerprint, track.steps = current - track.fingerprint, current, track.steps + 1
+        for name in names:
+            track = self._tracks[name]
+            current = fingerprint(self._parameters.tensors[name])
+            track.step = current - track.fingerprint
             track.window = track.window + track.step
-
-    def names_in(self, optimizer: torch.optim.Optimizer) -> list[str]:
-        known = self._parameters.names
-        return [known[id(t)] for group in optimizer.param_groups for t in group["params"] if id(t) in known]
+            track.fingerprint = current
+            track.steps += 1
 
     def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
         """Return the external updates among edits of these sizes. Replacing NaN by numbers is one, the reverse not."""
@@ -197,108 +184,8 @@ class Edits:
         return [name for name in updates if name not in saved]
 
 
-class FrozenEdits:
-    """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
-
-    def __init__(self, tensors: Mapping[str, Tensor], enabled: bool = True) -> None:
-        self._enabled = enabled
-        self._known = self._fingerprints_of(tensors)
-        self._changed: set[str] = set()
-
-    def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
-        before, self._known = self._known, self._fingerprints_of(tensors)
-        kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
-        sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
-        values = norms([self._known[name] for name in kept])
-        changed = set[str]()
-        for name, size, value in zip(kept, sizes, values, strict=True):
-            # Merging an adapter and unmerging it again rounds twice.
-            if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
-                changed.add(name)
-        changed.difference_update(_renormalized({name: tensors[name] for name in changed}))
-        changed.update(self._known.keys() - kept)
-        new, self._changed = changed - self._changed, changed
-        return {name: tensor for name, tensor in tensors.items() if name in new}
-
-    def accept(self, tensors: Mapping[str, Tensor]) -> None:
-        self._known |= self._fingerprints_of(tensors)
-
-    def _fingerprints_of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {
-            name: fingerprint(tensor)
-            for name, tensor in tensors.items()
-            if self._enabled and type(tensor) is torch.nn.Parameter and tensor.is_floating_point()
-            if not tensor.is_meta
-        }
-
-
 def check_switch(value: object, name: str = "detect_edits") -> bool:
     """Return the value of a binding's argument. Raise ParameterError unless it is a bool."""
     if not isinstance(value, bool):
         raise refused(name, repr(value), "True or False")
     return value
-
-
-def fingerprint(tensor: Tensor) -> Tensor:
-    """Return a new 1-d tensor, in float32 or float64: a random projection of each block, or all of a small tensor."""
-    flat = as_stored(tensor).reshape(-1)
-    dtype = torch.float64 if flat.dtype == torch.float64 else torch.float32
-    if len(flat) <= 16 * BLOCK:
-        return flat.to(dtype, copy=True)
-    whole, probe = len(flat) - len(flat) % BLOCK, _probe(dtype, flat.device)
-    parts = flat[:whole].view(-1, BLOCK).split(1 << 16)  # bounds the memory for converting half precision
-    # With `out`, autocast leaves the precision alone.
-    products = [torch.mv(part.to(dtype), probe, out=probe.new_empty(len(part))) for part in parts]
-    return torch.cat([*products, flat[whole:].to(dtype)])
-
-
-def norms(tensors: Sequence[Tensor]) -> list[float]:
-    """Return the norms, with one wait for the device."""
-    if not tensors:
-        return []
-    sizes: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
-    return sizes
-
-
-def _renormalized(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Return the weights of embeddings with `max_norm`.
-
-    A binding may know only parameters, so their modules are searched among all objects: once for an edited matrix.
-    """
-    if unknown := [tensor for tensor in tensors.values() if tensor.dim() == 2 and tensor not in _RENORMALIZED]:
-        layers = instances_of(torch.nn.Embedding) + instances_of(torch.nn.EmbeddingBag)
-        weights = {id(getattr(layer, "weight", None)) for layer in layers if getattr(layer, "max_norm", None)}
-        _RENORMALIZED.update((tensor, id(tensor) in weights) for tensor in unknown)
-    return [name for name, tensor in tensors.items() if _RENORMALIZED.get(tensor)]
-
-
-def _comparable(first: Tensor, second: Tensor) -> bool:
-    return bool((first.shape, first.dtype, first.device) == (second.shape, second.dtype, second.device))
-
-
-@cache
-def _probe(dtype: torch.dtype, device: torch.device) -> Tensor:
-    return torch.randn(BLOCK, generator=torch.Generator().manual_seed(0), device="cpu").to(device, dtype)
-
-
-@cache
-def _register_hooks() -> None:
-    """The hooks run eagerly, also within a compiled optimizer step."""
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
-    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))
-
-
-def _watching(optimizer: torch.optim.Optimizer) -> list[tuple[Edits, list[str]]]:
-    alive = filter(None, (reference() for reference in list(_WATCHING)))
-    return [(edits, names) for edits in alive if (names := edits.names_in(optimizer))]
-
-
-def _before_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    for edits, names in _watching(optimizer):
-        edits.before_step(optimizer, names)
-
-
-def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
-    for edits, names in _watching(optimizer):
-        edits.after_step(names)

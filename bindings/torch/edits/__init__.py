@@ -1,0 +1,19 @@
+"""Detects edits: changes to a model's weights that no optimizer made, such as `load_state_dict` or pruning.
+
+| file | job |
+|---|---|
+| `fingerprints` | a cheap summary of a tensor's values |
+| `detector` | decides which changes of trained parameters are external updates |
+| `frozen` | finds changes of frozen parameters |
+| `max_norm` | finds the embeddings that edit their own table |
+| `hooks` | calls an observer around each step of the given optimizers |
+
+The bindings act on the findings in `local_steps/edit_observer.py` and `replicas.py`.
+"""
+
+from kvstore.bindings.torch.edits.detector import Edits, check_switch
+from kvstore.bindings.torch.edits.fingerprints import fingerprint, norms
+from kvstore.bindings.torch.edits.frozen import FrozenEdits
+from kvstore.bindings.torch.edits.hooks import StepHooks
+
+__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "fingerprint", "norms"]

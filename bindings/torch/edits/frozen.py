@@ -1,0 +1,54 @@
+"""Finds edits of frozen parameters, which no optimizer steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprint, norms
+from kvstore.bindings.torch.edits.max_norm import renormalized_tables
+from kvstore.bindings.torch.parameters import Parameters
+from torch import Tensor
+
+
+class FrozenEdits:
+    """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
+
+    def __init__(
+        self, tensors: Mapping[str, Tensor], enabled: bool = True, parameters: Parameters | None = None
+    ) -> None:
+        """`parameters` leads to the model's module, if the binding was given one."""
+        self._parameters = parameters
+        self._enabled = enabled
+        self._known = self._fingerprints_of(tensors)
+        self._changed: set[str] = set()
+
+    def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
+        before, self._known = self._known, self._fingerprints_of(tensors)
+        kept = [name for name, current in self._known.items() if name in before and before[name].shape == current.shape]
+        sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
+        values = norms([self._known[name] for name in kept])
+        changed = set[str]()
+        for name, size, value in zip(kept, sizes, values, strict=True):
+            # Merging an adapter and unmerging it again rounds twice.
+            if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
+                changed.add(name)
+        module = None
+        if self._parameters is not None:
+            module = self._parameters.module
+        changed.difference_update(renormalized_tables({name: tensors[name] for name in changed}, module))
+        changed.update(self._known.keys() - kept)
+        new, self._changed = changed - self._changed, changed
+        return {name: tensor for name, tensor in tensors.items() if name in new}
+
+    def accept(self, tensors: Mapping[str, Tensor]) -> None:
+        self._known |= self._fingerprints_of(tensors)
+
+    def _fingerprints_of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {
+            name: fingerprint(tensor)
+            for name, tensor in tensors.items()
+            if self._enabled and type(tensor) is torch.nn.Parameter and tensor.is_floating_point()
+            if not tensor.is_meta
+        }

@@ -1,0 +1,111 @@
+"""Searches the process for PyTorch objects that a binding was not given.
+
+Earlier releases of `LocalSteps` took neither `optimizer` nor `ddp`, so their programs depend on these searches. Nothing
+here runs for a program that passes a module, its optimizers and its DDP wrapper.
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.weak import WeakTensorKeyDictionary
+
+if TYPE_CHECKING:
+    from kvstore.bindings.torch.edits.hooks import StepHooks
+
+_ACTIVE_HOOKS: set[weakref.ref[StepHooks]] = set()
+"""Not a WeakSet, which cannot be copied while another thread adds to it."""
+_IS_RENORMALIZED: Any = WeakTensorKeyDictionary()
+
+
+def instances_of(kind: type) -> list[Any]:
+    """Return the objects of a class and its subclasses.
+
+    `gc.get_objects` would also return a tuple that another thread is still building, and so crash that thread.
+    """
+    own = [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
+    subclasses: list[type] = type.__subclasses__(kind)
+    return own + [found for subclass in subclasses for found in instances_of(subclass)]
+
+
+def find_optimizers() -> list[Optimizer]:
+    """Return all optimizers of this process. Wrappers, which have no state of their own, are left out."""
+    return [optimizer for optimizer in instances_of(Optimizer) if "state" in vars(optimizer)]
+
+
+class AllOptimizerHooks:
+    """Runs `hooks` in the step of every optimizer of this process, until `close` or until this object is freed."""
+
+    def __init__(self, hooks: StepHooks) -> None:
+        self._hooks = hooks
+        _register_global_hooks()
+        _ACTIVE_HOOKS.add(weakref.ref(hooks, _ACTIVE_HOOKS.discard))
+
+    def close(self) -> None:
+        _ACTIVE_HOOKS.discard(weakref.ref(self._hooks))
+
+
+def _active_hooks() -> list[StepHooks]:
+    found = [reference() for reference in _ACTIVE_HOOKS.copy()]
+    return [hooks for hooks in found if hooks is not None]
+
+
+@cache
+def _register_global_hooks() -> None:
+    """They are never removed, because another thread may be iterating over PyTorch's table of hooks."""
+
+    def before_step(optimizer: Optimizer, *_: Any) -> None:
+        for hooks in _active_hooks():
+            hooks.pre_hook(optimizer)
+
+    def after_step(optimizer: Optimizer, *_: Any) -> None:
+        for hooks in _active_hooks():
+            hooks.post_hook(optimizer)
+
+    register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(after_step))
+
+
+def find_ddp_wrappers(is_wanted: Callable[[Any], bool]) -> list[Any]:
+    """Return the DDP wrappers of this process for which `is_wanted` holds."""
+
+    def search() -> list[Any]:
+        # A wrapper without a reducer is still in its constructor, or has failed there.
+        return [ddp for ddp in _all_ddp_wrappers() if hasattr(ddp, "reducer") and is_wanted(ddp)]
+
+    if not search():
+        return []
+    gc.collect()  # a discarded wrapper may linger in some processes and not in others
+    return search()
+
+
+@cache
+def _all_ddp_wrappers() -> weakref.WeakSet[Any]:
+    """The heap is searched once. A global hook adds later wrappers."""
+    found = weakref.WeakSet(instances_of(nn.parallel.DistributedDataParallel))
+
+    def note(module: nn.Module, name: str, submodule: nn.Module) -> None:
+        if isinstance(module, nn.parallel.DistributedDataParallel):
+            found.add(module)
+
+    nn.modules.module.register_module_module_registration_hook(note)
+    return found
+
+
+def find_renormalized_tables(matrices: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the weights of embeddings with `max_norm`. The heap is searched once for each matrix."""
+    unknown = [matrix for matrix in matrices.values() if matrix not in _IS_RENORMALIZED]
+    if unknown:
+        layers = instances_of(nn.Embedding) + instances_of(nn.EmbeddingBag)
+        tables = {id(getattr(layer, "weight", None)) for layer in layers if getattr(layer, "max_norm", None)}
+        for matrix in unknown:
+            _IS_RENORMALIZED[matrix] = id(matrix) in tables
+    return [name for name, matrix in matrices.items() if _IS_RENORMALIZED[matrix]]
