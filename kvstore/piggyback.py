@@ -14,9 +14,12 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.shared_types import BROADCAST
+from kvstore.shared_types import BROADCAST, Key
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
+
+_PREFIX = f"{BROADCAST}flags/"
+"""Checkpoints do not need a key with this prefix, so a job can resume with or without it."""
 
 
 class Piggyback:
@@ -39,9 +42,9 @@ class Piggyback:
     """
 
     def __init__(self, name: str, shape: tuple[int, ...], dtype: type = np.int64, key: str | None = None) -> None:
-        """Checkpoints do not need the default key, so a job can resume with or without it."""
+        """`key` replaces the default, for a table that checkpoints keep."""
         if key is None:
-            key = f"{BROADCAST}flags/{name}"
+            key = _PREFIX + name
             if len(shape) > 1:
                 key += f" {shape}"  # a job that resumes with another number of workers gets another key
         self.name = name
@@ -74,3 +77,8 @@ class Piggyback:
 
     def load_state(self, state: Any) -> None:
         """Continue from a result of `state`. None means that the checkpoint has none."""
+
+
+def is_piggyback_key(key: Key) -> bool:
+    """Whether this is a table's default key. Even a store with `average=True` must not divide its sum."""
+    return isinstance(key, str) and key.startswith(_PREFIX)

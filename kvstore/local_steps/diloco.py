@@ -20,7 +20,7 @@ Before its next push, rank 0 sets the servers' x to y, uncompressed, and pushes 
 about it: their pushes stay small.
 
 A worker that joins a running job, or misses a `round_deadline`, is *behind*. Within one call of `step` it catches up
-with the global weights and the step count, while the others continue (`KVStore.participation`).
+with the global weights and the step count, while the others continue (`catch_up`).
 """
 
 from __future__ import annotations
@@ -31,40 +31,38 @@ from contextlib import contextmanager
 from datetime import timedelta
 from enum import Enum, auto
 from typing import Annotated, Any
-from weakref import WeakKeyDictionary
 
 from msgspec import Meta
 
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, KVStoreError
-from kvstore.local_steps.arrays import broadcast, checksum, flatten, validate, write
+from kvstore.local_steps.arrays import flatten, validate, write
 from kvstore.local_steps.balance import Balancer
-from kvstore.local_steps.fragment import Fragment, is_aborted, partition
-from kvstore.local_steps.outer import Merge, is_default, outer_optimizer
+from kvstore.local_steps.catch_up import CatchUp
+from kvstore.local_steps.fragment import Fragment
+from kvstore.local_steps.outer import Merge, outer_optimizer
+from kvstore.local_steps.ownership import check_owner, take_over
+from kvstore.local_steps.partition import Partition
+from kvstore.local_steps.round import is_aborted
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     aliased,
     check_equal_on_all_ranks,
     check_outlier_factor,
+    check_store,
     deadline_seconds,
     sync_interval,
 )
-from kvstore.local_steps.step_count import record_round, recorded_step, steps_after
+from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
-from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, wrong_parameter
-from kvstore.values.arrays import describe, host_view
-from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
-
-_OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
-"""For each store, the token of the newest `LocalSteps`, which has set its optimizer, compression and keys."""
 
 
 class _Phase(Enum):
@@ -140,9 +138,7 @@ class LocalSteps:
             ArrayError: an array is read-only or not floating-point.
             MismatchError: the workers' settings differ. Nothing has changed.
         """  # fmt: skip
-        if not isinstance(kv, KVStore) or not kv.is_capable("optimizer") or kv.type.endswith("_async"):
-            name = kv.type if isinstance(kv, KVStore) else type(kv).__name__
-            raise ConfigError(f"LocalSteps requires a synchronous store such as 'dist_sync', got {name!r}")
+        check_store(kv)
         named = flatten(arrays)
         every = sync_interval(sync_every, every)
         learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
@@ -172,14 +168,14 @@ class LocalSteps:
         """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
         """The names of arrays that are no longer trained. The outer momentum does not move them."""
-        self._token = _configure_store(kv, outer, compression_params)
-        self._balancer = Balancer(every, kv.rank, kv.num_workers) if balance else None
-        if self._balancer is not None:
+        self._token = take_over(kv, outer, compression_params)
+        self._balancer: Balancer | None = None
+        if balance:
+            self._balancer = Balancer(every, kv.rank, kv.num_workers)
             self._balancer.define(kv)
-        self._fragments = partition(kv, broadcast(kv, named), fragments, every, outlier_factor)
-        self._fragments[0].piggybacks += [self._balancer] if self._balancer else []
-        self._piggyback_states: Mapping[str, Any] = {}
-        """Those of the last `load_state_dict`, for piggybacks that are attached after it."""
+        self._fragments = Partition(kv, named, fragments, every, outlier_factor)
+        if self._balancer is not None:
+            self._fragments.first.piggybacks.append(self._balancer)
         self.times_left_out = 0
         """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
         inner optimizer."""
@@ -188,15 +184,16 @@ class LocalSteps:
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
-        self.steps = steps_after(kv, kv.joined_at, every) if kv.joined_at else 0
+        self._catch_up = CatchUp(kv, self._fragments, deadline)
+        self.steps = 0
         """The step count. A replacement worker and a resumed job do not begin at 0, so train
         `while local.steps < total`."""
-        self._behind = kv.participation.is_behind(())
-        self._announced = False
-        """Whether the servers know the step from which this worker trains."""
-        if self._behind and (job_step := kv.participation.job_step) is not None:
+        job_step = kv.participation.job_step
+        if self._catch_up.is_behind and job_step is not None:
             self.steps = job_step
-        self.start = write(arrays, self._global_weights().items())
+        elif kv.joined_at:
+            self.steps = steps_after(kv, kv.joined_at, every)
+        self.start = write(arrays, self._fragments.global_weights().items())
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -219,34 +216,35 @@ class LocalSteps:
         After the last two, no value has changed. Training may continue after them or after Ctrl-C, and the call counts
         as a step.
         """
-        self._check_owner()
-        if self._behind and (caught_up := self._catch_up(arrays)) is not None:
-            return caught_up
-        if not self._announced:
-            self._announce([], self.steps)
+        check_owner(self.kvstore, self._token)
+        if self._catch_up.is_behind:
+            caught_up = self._enter_rounds(arrays)
+            if caught_up is not None:
+                return caught_up
+        if not self._catch_up.has_announced:
+            self._catch_up.announce([], self.steps)
         steps, starting, ending = self._schedule()
-        without_store = self._phase is _Phase.RESUMING_WITHOUT_STORE
-        weights = self._validate(arrays) if starting or ending or without_store or not self.steps else {}
-        if without_store:
-            self.set_weights(weights)
-        if not self.steps:
-            for fragment in self._fragments:
-                fragment.observe_first_step(weights)
-        self.steps, self._phase = steps, _Phase.TRAINING
-        for fragment in self._fragments:
-            fragment.local_steps += 1
-        self._synced = bool(starting) and not self.delay and len(self._fragments) == 1
+
+        # Most steps only count. They do not read the arrays, which would take time for each of them.
+        weights: dict[Key, Any] = {}
+        if starting or ending or self.steps == 0 or self._phase is _Phase.RESUMING_WITHOUT_STORE:
+            weights = self._validate(arrays)
+        self._count_step(steps, weights)
+        self._synced = bool(starting) and self._rounds_synchronize_all
+
         if self._balancer is not None:
             self._balancer.stop_timer()
         try:
             with self._synchronizing():
-                if starting:  # with `balance`, this step may have passed the count at which their rounds begin
-                    self._announce(starting, max(steps - (steps - f.offset) % self.sync_every for f in starting))
+                if starting:
+                    # With `balance`, this step may have passed the count at which their rounds begin.
+                    due_at = max(fragment.last_start(steps) for fragment in starting)
+                    self._catch_up.announce(starting, due_at)
                 for fragment in starting:
-                    fragment.prepare_sync(weights, self.steps, self.frozen, borrow=not self.delay)
-                if self._fragments[0] in starting:
-                    record_round(self.kvstore, self.steps)
-                arrays = self._perform_sync(ending, arrays, weights)
+                    fragment.start_round(weights, steps, self.frozen, borrow=self.delay == 0)
+                if self._fragments.first in starting:
+                    record_round(self.kvstore, steps)
+                arrays = self._end_rounds(ending, arrays, weights)
             return self._catch_up_if_behind(arrays)
         finally:
             if self._balancer is not None:
@@ -258,48 +256,50 @@ class LocalSteps:
         It does nothing if they already have the same weights. Training may continue, with rounds at the usual steps.
         With `balance`, `steps` first advances to a multiple of `sync_every`. Result and errors are as in `step`.
         """
-        self._check_owner()
+        check_owner(self.kvstore, self._token)
         weights = self._validate(arrays)
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
-        last_step = self.steps if self._balancer is None else self.steps + -self.steps % self.sync_every
+        last_step = self.steps
+        if self._balancer is not None:  # other ranks may be a round ahead
+            last_step += -self.steps % self.sync_every
         arrays = self._catch_up_if_behind(arrays)
-        while self.steps < last_step:  # with `balance`, other ranks may be a round ahead
+        while self.steps < last_step:
             arrays = self.step(arrays)
+
         with self._synchronizing():
             pending = [fragment for fragment in self._fragments if fragment.pending is not None]
-            arrays = self._perform_sync(pending, arrays, self._validate(arrays))
+            arrays = self._end_rounds(pending, arrays, self._validate(arrays))
             arrays = self._catch_up_if_behind(arrays)
             if self.steps > last_step:  # the others have finished without this worker, and have continued
                 return arrays
             if self._synced:
-                self._announce([], self.steps, final=True)
+                self._catch_up.announce([], self.steps, final=True)
                 return arrays
-            weights, self._phase, self._synced = self._validate(arrays), _Phase.TRAINING, True
+
+            weights = self._validate(arrays)
+            self._phase = _Phase.TRAINING
+            self._synced = True
             fragments = [fragment for fragment in self._fragments if fragment.global_weights]
-            self._announce(fragments, self.steps, final=True)
+            self._catch_up.announce(fragments, self.steps, final=True)
             for fragment in fragments:
-                fragment.prepare_sync(weights, self.steps, self.frozen, borrow=True)
+                fragment.start_round(weights, self.steps, self.frozen, borrow=True)
             record_round(self.kvstore, self.steps)
-            return self._catch_up_if_behind(self._perform_sync(fragments, arrays, weights))
+            arrays = self._end_rounds(fragments, arrays, weights)
+            return self._catch_up_if_behind(arrays)
 
     @property
     def syncs_next(self) -> bool:
         """Whether the next call of `step` sends weights or writes them."""
         _, starting, ending = self._schedule()
-        return bool(starting or ending) or self._behind
+        return bool(starting or ending) or self._catch_up.is_behind
 
     def attach(self, rider: Piggyback) -> None:
         """Send a table with the rounds. Every rank must call it at the same point, before its first step."""
-        piggyback = rider  # the argument keeps its released name
-        if self._announced or any(piggyback.name == other.name for other in self._fragments[0].piggybacks):
-            raise ConfigError(f"LocalSteps takes one {piggyback.name}, which must be created before the first step")
-        piggyback.define(self.kvstore)
-        self._fragments[0].piggybacks.append(piggyback)
-        if piggyback.table.any():  # the job has completed rounds before this worker joined
-            piggyback.after_round()
-        elif self.steps:
-            piggyback.load_state(self._piggyback_states.get(piggyback.name))
+        attached = self._fragments.first.piggybacks
+        if self._catch_up.has_announced or any(rider.name == other.name for other in attached):
+            raise ConfigError(f"LocalSteps takes one {rider.name}, which must be created before the first step")
+        self._fragments.attach(rider, is_resumed=self.steps > 0)
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -313,13 +313,11 @@ class LocalSteps:
         Raises:
             ParameterError, ArrayError: names, shapes or dtypes have changed.
         """
-        global_weights = self._global_weights()
+        global_weights = self._fragments.global_weights()
         weights = validate(arrays, global_weights, subset=True)
         if self._phase is _Phase.RESUMING:
             return
-        for fragment in self._fragments:
-            keys = [key for key in fragment.global_weights if key in weights]
-            fragment.external_updates |= {key: host_view(weights[key], key).copy() for key in keys}
+        self._fragments.add_external_updates(weights)
         if len(weights) == len(global_weights):
             self._phase = _Phase.TRAINING
 
@@ -329,20 +327,7 @@ class LocalSteps:
         New arrays, and those with a different shape or dtype, get rank 0's values. The others are not affected. The
         result is as in `step`, and the errors are as in the constructor.
         """
-        named = flatten(arrays)
-        templates = {key: describe(array, key) for key, array in named.items()}
-        unchanged = {
-            key
-            for key, array in self._global_weights().items()
-            if key in templates and (templates[key].shape, templates[key].dtype) == (array.shape, array.dtype)
-        }
-        for fragment in self._fragments:
-            fragment.join()
-        added = broadcast(self.kvstore, {key: array for key, array in named.items() if key not in unchanged})
-        for fragment in self._fragments:
-            fragment.retain(unchanged)
-        for key, array in added.items():
-            min(self._fragments, key=lambda fragment: len(fragment.global_weights)).global_weights[key] = array
+        added = self._fragments.rebind(flatten(arrays))
         return write(arrays, added.items())
 
     def state_dict(self) -> dict[str, Any]:
@@ -351,16 +336,7 @@ class LocalSteps:
         It waits for such a round, which may be aborted. `kv.save(path)` saves the model and the outer momentum on the
         servers. With both, and the worker's own arrays and inner optimizer, training resumes bit for bit.
         """
-        state: dict[str, Any] = {"steps": self.steps, "sent": {}, "loaded": {}, "synced": self._synced}
-        for fragment in self._fragments:
-            aborted = is_aborted(fragment.join())
-            sent, external_updates = fragment.state(aborted)
-            state["sent"] |= sent
-            state["loaded"] |= external_updates
-            state["synced"] &= not aborted
-            if piggybacks := fragment.piggyback_states(aborted):
-                state["riders"] = piggybacks
-        return state | {"checksum": checksum(self._global_weights().values())}
+        return {"steps": self.steps} | self._fragments.state(self._synced)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from a `state_dict`. Call `kv.load(path)` before it, and restore the worker's own arrays after it.
@@ -369,38 +345,45 @@ class LocalSteps:
         """
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
-        for fragment in self._fragments:
-            fragment.join()
-        global_weights = self._global_weights()
-        self.kvstore.pull(list(global_weights), out=list(global_weights.values()))
-        self.steps, self._announced = state["steps"], False
+        self._fragments.pull()
+        self.steps = state["steps"]
+        self._catch_up.has_announced = False
         if "checksum" in state:
-            store_matches = state["checksum"] == checksum(global_weights.values())
+            store_matches = state["checksum"] == self._fragments.checksum()
         else:  # written by an earlier version
             store_matches = self.kvstore.round > 0 or self.steps < self.sync_every
-        self._phase = _Phase.RESUMING if store_matches else _Phase.RESUMING_WITHOUT_STORE
-        self._synced = store_matches and bool(state.get("synced"))
-        sent, external_updates = (state.get(part, {}) if store_matches else {} for part in ("sent", "loaded"))
-        for fragment in self._fragments:
-            fragment.load_state(sent, external_updates)
-        self._piggyback_states = state.get("riders", {})
-        for piggyback in self._fragments[0].piggybacks:
-            piggyback.load_state(self._piggyback_states.get(piggyback.name))
+
+        if store_matches:
+            self._phase = _Phase.RESUMING
+            self._synced = bool(state.get("synced"))
+        else:
+            self._phase = _Phase.RESUMING_WITHOUT_STORE
+            self._synced = False
+        self._fragments.load_state(state, store_matches)
+
+    @property
+    def _rounds_synchronize_all(self) -> bool:
+        """Whether all workers have the same weights after the step in which a round begins."""
+        return self.delay == 0 and len(self._fragments) == 1
 
     def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
         """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
-        steps = self.steps + 1 if self._balancer is None else self._balancer.next_step(self.steps)
-        starting, ending = [], []
-        for fragment in self._fragments:
-            if not fragment.global_weights and not fragment.piggybacks:
-                continue  # `rebind` has removed its arrays
-            # With `balance`, a step may pass the count at which a round begins.
-            rounds, age = divmod(steps - fragment.offset, self.sync_every)
-            if starts := rounds > (self.steps - fragment.offset) // self.sync_every:
-                starting.append(fragment)
-            if age >= self.delay and (starts or fragment.pending is not None):
-                ending.append(fragment)
+        if self._balancer is None:
+            steps = self.steps + 1
+        else:
+            steps = self._balancer.next_step(self.steps)
+        starting, ending = self._fragments.due(self.steps, steps, self.delay)
         return steps, starting, ending
+
+    def _count_step(self, steps: int, weights: Mapping[Key, Any]) -> None:
+        if self._phase is _Phase.RESUMING_WITHOUT_STORE:
+            self.set_weights(weights)
+        for fragment in self._fragments:
+            if self.steps == 0:
+                fragment.observe_first_step(weights)
+            fragment.local_steps += 1
+        self.steps = steps
+        self._phase = _Phase.TRAINING
 
     @contextmanager
     def _synchronizing(self) -> Iterator[None]:
@@ -410,9 +393,10 @@ class LocalSteps:
                 yield
             finally:
                 for fragment in self._fragments:
-                    fragment.copy_borrowed()
+                    if fragment.pending is not None:
+                        fragment.pending.copy_borrowed()
 
-    def _perform_sync(
+    def _end_rounds(
         self, fragments: list[Fragment], arrays: Mapping[Any, Any], weights: Mapping[Key, Any]
     ) -> Mapping[Any, Any]:
         """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
@@ -422,100 +406,52 @@ class LocalSteps:
             for fragment in fragments:
                 fragment.wait()
         except KVStoreError as error:
-            self._synced &= not is_aborted(error)
+            if is_aborted(error):
+                self._synced = False
             raise
-        if reason := next((fragment.left_out for fragment in fragments if fragment.left_out), None):
-            arrays = self._recover(arrays, reason)
+        reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
+        if reasons:
+            arrays = self._recover(arrays, reasons[0])
         else:
-            arrays = write(arrays, (pair for fragment in fragments for pair in fragment.result(weights)))
+            # A generator, so that only one new array exists at a time.
+            results = (pair for fragment in fragments for pair in fragment.result(weights))
+            arrays = write(arrays, results)
         for fragment in fragments:
             fragment.end_round()
-        self._behind = self.kvstore.participation.is_behind(self._outs(fragments))
+        self._catch_up.after_round(fragments)
         return arrays
-
-    def _announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
-        keys, pushed = self._outs(self._fragments), self._outs(starting)
-        self.kvstore.participation.announce(keys, pushed, step, final, self.round_deadline)
-        self._announced = True
-
-    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        return (self._catch_up(arrays) if self._behind else None) or arrays
-
-    def _catch_up(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any] | None:
-        """Enter the job's rounds, and return the global weights; None if a joiner's first step is still valid."""
-        self._validate(arrays)
-        kv, joins, steps = self.kvstore, not self._announced, self.steps
-        # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
-        # There the step must count, or a restored schedule would be one step ahead.
-        before = checksum(self._global_weights().values()) if joins and steps == recorded_step(kv) else None
-        with held():
-            for fragment in self._fragments:
-                fragment.join()
-            entered = kv.participation.catch_up(self._outs(self._fragments))
-            self._behind, self._announced = False, True
-            self.catch_ups += 1
-            if entered is not None:
-                self.steps = entered.step if joins else max(steps, entered.step)
-                record_round(kv, entered.step)
-            ends_round = not self.steps % self.sync_every and not self.delay and len(self._fragments) == 1
-            self._phase, self._synced = _Phase.TRAINING, ends_round or (entered is not None and entered.final)
-            for fragment in self._fragments:
-                fragment.load_state({}, {})
-                for piggyback in fragment.piggybacks:
-                    piggyback.after_round()
-            if self._balancer is not None:
-                self._balancer.start_timer()
-            if not joins:
-                log.warning(
-                    "rank %d was late for a round at step %d, and continues at step %d", kv.rank, steps, self.steps
-                )
-            elif before is not None and self.steps == steps and before == checksum(self._global_weights().values()):
-                return None
-            return self._reset(arrays)
-
-    @staticmethod
-    def _outs(fragments: list[Fragment]) -> dict[Key, NDArray]:
-        return {key: array for fragment in fragments for key, array in fragment.outs().items()}
 
     def _recover(self, arrays: Mapping[Any, Any], reason: str) -> Mapping[Any, Any]:
         """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
         for fragment in self._fragments:
             if fragment.pending is not None and fragment.pending.handle is not None:
                 fragment.wait()
-        arrays = self._reset(arrays)
+        arrays = write(arrays, self._fragments.reset())
         self.times_left_out += 1
-        log.warning(
-            "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s",
-            self.kvstore.rank, self.steps, reason, self.recovery,
-        )  # fmt: skip
+        text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
+        log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
 
-    def _reset(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """Discard this worker's progress, and write the global weights."""
-        return write(arrays, (pair for fragment in self._fragments for pair in fragment.reset().items()))
+    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        if not self._catch_up.is_behind:
+            return arrays
+        return self._enter_rounds(arrays) or arrays
 
-    def _global_weights(self) -> dict[Key, NDArray]:
-        return {key: array for fragment in self._fragments for key, array in fragment.global_weights.items()}
+    def _enter_rounds(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any] | None:
+        """Catch up, and return the global weights; None if a joiner's first step is still valid."""
+        self._validate(arrays)
+        with held():
+            entry = self._catch_up.enter(self.steps)
+            self.catch_ups += 1
+            self.steps = entry.steps
+            self._phase = _Phase.TRAINING
+            at_round = self.steps % self.sync_every == 0
+            self._synced = entry.is_final or (at_round and self._rounds_synchronize_all)
+            if self._balancer is not None:
+                self._balancer.start_timer()
+            if entry.keeps_step:
+                return None
+            return write(arrays, self._fragments.reset())
 
     def _validate(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-        return validate(arrays, self._global_weights())
-
-    def _check_owner(self) -> None:
-        if _OWNERS[self.kvstore] is not self._token:
-            raise ConfigError(
-                f"a newer LocalSteps has taken over this {self.kvstore.type!r} store, which supports only one at a "
-                "time: create one for the arrays of all models, LocalSteps(kv, {'first': ..., 'second': ...})"
-            )
-
-
-def _configure_store(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
-    """Set the store's optimizer and compression, and return the token of its new owner."""
-    kv.set_optimizer(outer)
-    if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
-        kv.restore_optimizer_settings()
-    token = _OWNERS[kv] = object()
-    if compression_params is not None:
-        kv.set_gradient_compression(compression_params)
-    elif kv.is_capable("compression"):
-        kv.clear_gradient_compression()
-    return token
+        return validate(arrays, self._fragments.global_weights())

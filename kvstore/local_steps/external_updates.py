@@ -53,6 +53,18 @@ class UpdateDetector:
             self._largest_norm = max(self._largest_norm, norm)
 
 
+def override_tolerances(
+    updates: Mapping[Key, NDArray], norms: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
+) -> dict[Key, float]:
+    """Return how far a round may move the weights from each external update, given the pseudo-gradients' norms."""
+    tolerances = {}
+    for key, value in updates.items():
+        if norms[key] != 0:
+            size_of_update = distance(value, global_weights[key])
+            tolerances[key] = max(size_of_update / 2, 4 * norms[key])
+    return tolerances
+
+
 def warn_if_overridden(
     updates: Mapping[Key, NDArray], tolerances: Mapping[Key, float], global_weights: Mapping[Key, NDArray]
 ) -> None:

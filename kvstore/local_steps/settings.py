@@ -1,4 +1,4 @@
-"""The arguments of `LocalSteps` that have aliases, and the check that all workers pass the same settings."""
+"""Validates the arguments of `LocalSteps`, and checks that all workers pass the same settings."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
+from kvstore.errors import ConfigError
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -19,6 +20,17 @@ from kvstore.validation import convert_value, wrong_parameter
 
 OUTLIER_FACTOR = 30.0
 """Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
+
+
+def check_store(kv: object) -> None:
+    """Raise ConfigError unless it is a synchronous store that can run the outer optimizer."""
+    if not isinstance(kv, KVStore):
+        name = type(kv).__name__
+    elif not kv.is_capable("optimizer") or kv.type.endswith("_async"):
+        name = kv.type
+    else:
+        return
+    raise ConfigError(f"LocalSteps requires a synchronous store such as 'dist_sync', got {name!r}")
 
 
 def check_outlier_factor(value: object) -> float | None:

@@ -1,0 +1,83 @@
+"""Brings a worker that is *behind* back into the job's rounds. It has joined a running job, or missed a deadline.
+
+Before its pushes, every worker announces its step count to the servers. A worker that is behind pulls the global
+weights and enters at one of those counts, while the others continue (`KVStore.participation`).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from kvstore.local_steps.fragment import Fragment, pull_targets
+from kvstore.local_steps.partition import Partition
+from kvstore.local_steps.step_count import record_round, recorded_step
+from kvstore.store import KVStore
+
+log = logging.getLogger("kvstore")
+
+
+@dataclass(frozen=True)
+class Entry:
+    """Where a worker has entered the rounds."""
+
+    steps: int
+    is_final: bool
+    """Whether the other workers have called `finish` there."""
+    keeps_step: bool
+    """Whether the step that the worker has just taken is still valid, because it began at these global weights."""
+
+
+class CatchUp:
+    """One worker's standing with the servers.
+
+    Attributes:
+        is_behind: the worker has to call `enter` before its next round.
+        has_announced: the servers know the step from which this worker trains.
+    """
+
+    def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
+        self._kv = kv
+        self._fragments = fragments
+        self._round_deadline = round_deadline
+        self.is_behind = kv.participation.is_behind(())
+        self.has_announced = False
+
+    def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
+        """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""
+        keys, pushed = pull_targets(self._fragments), pull_targets(starting)
+        self._kv.participation.announce(keys, pushed, step, final, self._round_deadline)
+        self.has_announced = True
+
+    def after_round(self, ended: list[Fragment]) -> None:
+        """The servers' replies say whether the round has completed without this worker."""
+        self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
+
+    def enter(self, steps: int) -> Entry:
+        """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
+        kv, fragments = self._kv, self._fragments
+        is_joiner = not self.has_announced
+        # A joiner's first step may lie beyond the target, unless the job is at its start or at a periodic checkpoint.
+        # There the step must count, or a restored schedule would be one step ahead.
+        initial_checksum = None
+        if is_joiner and steps == recorded_step(kv):
+            initial_checksum = fragments.checksum()
+
+        fragments.join()
+        position = kv.participation.catch_up(pull_targets(fragments))
+        self.is_behind = False
+        self.has_announced = True
+        new_steps = steps
+        if position is not None:
+            record_round(kv, position.step)
+            if is_joiner or position.step > steps:
+                new_steps = position.step
+        for fragment in fragments:
+            fragment.load_state({}, {})
+            for piggyback in fragment.piggybacks:
+                piggyback.after_round()
+
+        if not is_joiner:
+            log.warning("rank %d was late for a round at step %d, and continues at step %d", kv.rank, steps, new_steps)
+        keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
+        return Entry(new_steps, is_final=position is not None and position.final, keeps_step=keeps_step)

@@ -1,0 +1,38 @@
+"""A store has one optimizer and one compression, so it supports one `LocalSteps` at a time: the one created last."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from kvstore.errors import ConfigError
+from kvstore.local_steps.outer import is_default
+from kvstore.optimizer.spec import OptimizerSpec
+from kvstore.store import KVStore
+
+_OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
+"""For each store, the token of its owner. The owner itself would keep the store alive."""
+
+
+def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str, Any] | str | None) -> object:
+    """Set the store's optimizer and compression, and return the token of its new owner."""
+    kv.set_optimizer(outer)
+    if is_default(outer):  # a resumed job keeps the settings it began with, whatever the default was then
+        kv.restore_optimizer_settings()
+    token = object()
+    _OWNERS[kv] = token
+    if compression_params is not None:
+        kv.set_gradient_compression(compression_params)
+    elif kv.is_capable("compression"):
+        kv.clear_gradient_compression()
+    return token
+
+
+def check_owner(kv: KVStore, token: object) -> None:
+    """Raise ConfigError if a newer `LocalSteps` has taken over the store."""
+    if _OWNERS[kv] is not token:
+        raise ConfigError(
+            f"a newer LocalSteps has taken over this {kv.type!r} store, which supports only one at a time: create one "
+            "for the arrays of all models, LocalSteps(kv, {'first': ..., 'second': ...})"
+        )

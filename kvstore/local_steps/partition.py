@@ -1,0 +1,147 @@
+"""The model, divided into fragments: which of them are due at a step, and the operations on all of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from kvstore.local_steps.arrays import broadcast, checksum
+from kvstore.local_steps.fragment import Fragment
+from kvstore.local_steps.round import is_aborted
+from kvstore.piggyback import Piggyback
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.arrays import describe, host_view
+from kvstore.values.dtypes import NDArray
+
+
+class Partition:
+    """Assigns the arrays round-robin to `count` fragments, whose rounds are evenly staggered.
+
+    Attributes:
+        first: the fragment whose rounds begin at the multiples of `sync_every`. It carries the piggybacks.
+    """
+
+    def __init__(
+        self, kv: KVStore, arrays: Mapping[Key, Any], count: int, sync_every: int, outlier_factor: float | None
+    ) -> None:
+        """All ranks call it, and get rank 0's values as their global weights."""
+        self._kv = kv
+        items = list(broadcast(kv, arrays).items())
+        self._fragments = []
+        for index in range(count):
+            offset = index * sync_every // count
+            self._fragments.append(Fragment(kv, dict(items[index::count]), offset, sync_every, outlier_factor))
+        self.first = self._fragments[0]
+        self._piggyback_states: Mapping[str, Any] = {}
+        """Those of the last `load_state`, for piggybacks that are attached after it."""
+
+    def __iter__(self) -> Iterator[Fragment]:
+        return iter(self._fragments)
+
+    def __len__(self) -> int:
+        return len(self._fragments)
+
+    def due(self, steps: int, next_steps: int, delay: int) -> tuple[list[Fragment], list[Fragment]]:
+        """Return the fragments whose round begins in the step between these counts, and those whose round ends."""
+        starting, ending = [], []
+        for fragment in self:
+            if not fragment.global_weights and not fragment.piggybacks:
+                continue  # `rebind` has removed its arrays
+            # With `balance`, a step may pass the count at which a round begins.
+            start = fragment.last_start(next_steps)
+            starts = start > steps
+            if starts:
+                starting.append(fragment)
+            has_round = starts or fragment.pending is not None
+            if has_round and next_steps >= start + delay:
+                ending.append(fragment)
+        return starting, ending
+
+    def global_weights(self) -> dict[Key, NDArray]:
+        return {key: array for fragment in self for key, array in fragment.global_weights.items()}
+
+    def checksum(self) -> int:
+        """Return a checksum of the global weights. No round may be in flight."""
+        return checksum(self.global_weights().values())
+
+    def join(self) -> None:
+        """Block until no round is in flight."""
+        for fragment in self:
+            fragment.join()
+
+    def pull(self) -> None:
+        """Fetch the global weights outside of a round."""
+        self.join()
+        global_weights = self.global_weights()
+        self._kv.pull(list(global_weights), out=list(global_weights.values()))
+
+    def attach(self, piggyback: Piggyback, is_resumed: bool) -> None:
+        """Send a table with the first fragment's rounds, and give it the job's current state."""
+        piggyback.define(self._kv)
+        self.first.piggybacks.append(piggyback)
+        if piggyback.table.any():  # the job has completed rounds before this worker joined
+            piggyback.after_round()
+        elif is_resumed:
+            piggyback.load_state(self._piggyback_states.get(piggyback.name))
+
+    def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
+        """Have the next rounds replace these global weights."""
+        for fragment in self:
+            for key in fragment.global_weights:
+                if key in weights:
+                    fragment.external_updates[key] = host_view(weights[key], key).copy()
+
+    def reset(self) -> Iterator[tuple[Key, NDArray]]:
+        """Discard this worker's progress, and yield the weights to continue from. No round may be in flight."""
+        for fragment in self:
+            yield from fragment.reset().items()
+
+    def rebind(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
+        """Hold these arrays from now on. Return rank 0's values of those that are new, in name, shape or dtype."""
+        known = self.global_weights()
+        unchanged, new = set(), {}
+        for key, array in arrays.items():
+            template = describe(array, key)
+            if key in known and (template.shape, template.dtype) == (known[key].shape, known[key].dtype):
+                unchanged.add(key)
+            else:
+                new[key] = array
+        self.join()
+        added = broadcast(self._kv, new)
+        for fragment in self:
+            fragment.retain(unchanged)
+        for key, array in added.items():
+            smallest = min(self, key=lambda fragment: len(fragment.global_weights))
+            smallest.global_weights[key] = array
+        return added
+
+    def state(self, synced: bool) -> dict[str, Any]:
+        """Wait for the rounds in flight, and return their part of `LocalSteps.state_dict`. Checkpoints store its names.
+
+        `synced` says whether all workers will have the same weights, unless one of those rounds is aborted.
+        """
+        state: dict[str, Any] = {"sent": {}, "loaded": {}, "synced": synced}
+        for fragment in self:
+            aborted = is_aborted(fragment.join())
+            if aborted:
+                state["synced"] = False
+            sent, external_updates = fragment.state(aborted)
+            state["sent"] |= sent
+            state["loaded"] |= external_updates
+            piggyback_states = fragment.piggyback_states(aborted)
+            if piggyback_states:
+                state["riders"] = piggyback_states
+        state["checksum"] = self.checksum()
+        return state
+
+    def load_state(self, state: Mapping[str, Any], store_matches: bool) -> None:
+        """Continue from a result of `state`. Its rounds are dropped if the store has other global weights."""
+        for fragment in self:
+            if store_matches:
+                fragment.load_state(state["sent"], state.get("loaded", {}))
+            else:
+                fragment.load_state({}, {})
+        self._piggyback_states = state.get("riders", {})
+        for piggyback in self.first.piggybacks:
+            piggyback.load_state(self._piggyback_states.get(piggyback.name))

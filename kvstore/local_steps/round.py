@@ -1,0 +1,64 @@
+"""What a worker remembers of a round between its push and the application of its result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvstore.errors import KVStoreError
+from kvstore.runtime.handle import Handle
+from kvstore.shared_types import Key
+from kvstore.values.contribution import Contribution
+from kvstore.values.dtypes import NDArray
+from kvstore.values.magnitude import reason_for
+
+
+@dataclass
+class Round:
+    """A round that this worker has pushed, and whose result it has not applied yet."""
+
+    sent: dict[Key, NDArray]
+    """The worker's weights at the time of the push."""
+    borrowed: bool = False
+    """Whether `sent` is the worker's own memory, which is valid until training continues."""
+    handle: Handle | None = None
+    """The exchange, which writes the global weights; None once it was waited for."""
+    external_updates: dict[Key, NDArray] = field(default_factory=dict)
+    """The values that replace the global weights in this round."""
+    tolerances: dict[Key, float] = field(default_factory=dict)
+    """How far the result may be from each external update, if rank 0 made the same one."""
+    fallback: Round | None = None
+    """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
+    contribution: Contribution | None = None
+    """What the servers judge it by, if they may leave it out."""
+
+    @property
+    def left_out(self) -> str | None:
+        """Once the round has completed: why the servers left this worker out of it, or None."""
+        if self.contribution is None or not self.contribution.left_out:
+            return None
+        return reason_for(self.contribution.magnitude.norm)
+
+    def join(self) -> KVStoreError | None:
+        """Block until the exchange no longer writes the global weights. Return its error, if any."""
+        try:
+            if self.handle is not None:
+                self.handle.wait()
+        except KVStoreError as error:
+            return error
+        self.discard_if_left_out()
+        return None
+
+    def discard_if_left_out(self) -> None:
+        if self.contribution is not None and self.contribution.left_out:
+            self.contribution.discard()
+
+    def copy_borrowed(self) -> None:
+        """Copy the sent weights, before training changes them."""
+        if self.borrowed:
+            self.sent = {key: array.copy() for key, array in self.sent.items()}
+            self.borrowed = False
+
+
+def is_aborted(error: KVStoreError | None) -> bool:
+    """Return whether an error means that all ranks discard the round."""
+    return error is not None and error.round is not None
