@@ -72,10 +72,11 @@ class KVStore(BaseStore):
         """Collectives among the workers that began the job, for bindings. A replacement worker waits for none."""
         return SingleProcessGroup()
 
-    def group_at_round(self, timeout: float | None = None) -> Group:
+    def group_at_round(self, deadline: float | None = None) -> Group:
         """Return collectives among the current workers, including replacements. All must be at the same `round`.
 
-        With a `timeout`, an all-gather raises OperationTimeoutError after that many seconds, even if others are busy.
+        With a `deadline` in seconds, an all-gather completes without the workers that miss it. No later collective
+        at this round waits for them, and they get its result when they arrive. Such a group is not for transfers.
         """
         return self.group
 

@@ -83,12 +83,14 @@ def _equalize(
     stale = {name for name, a, b in zip(tensors, own.checksums, wanted.checksums, strict=True) if a != b}
     # What is sent depends on the gathered summaries alone, so that a late rank expects the same batches.
     sent = [name for name in tensors if lacking[name] or name in always]
+    # A buffer keeps its shape until the values have arrived, because the root may be lost before.
+    targets = {name: tensors[name] for name in sent}
     for name in sent:
-        if name in own.buffer_shapes and own.buffer_shapes[name] != wanted.buffer_shapes[name]:
-            tensors[name].resize_(wanted.buffer_shapes[name])
+        if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
+            targets[name] = tensors[name].new_empty(wanted.buffer_shapes[name])
 
-    for names in _batches(tensors, sent):
-        batch = [as_stored(tensors[name]) for name in names]
+    for names in _batches(targets):
+        batch = [as_stored(targets[name]) for name in names]
         receivers = set[int]().union(*(lacking[name] for name in names))
         if not stale.isdisjoint(names):
             receivers.add(group.rank)
@@ -99,6 +101,9 @@ def _equalize(
         for received in group.transfer(data, {root: sum(sizes)}, receivers, topic).values():
             for tensor, part in zip(batch, torch.from_numpy(received).split(sizes), strict=True):
                 tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
+            for name in names:
+                if targets[name] is not tensors[name]:
+                    tensors[name].resize_(targets[name].shape).copy_(targets[name])
 
     if missed := stale.difference(sent):
         text = "rank %d joined too late for %s, so its %r differs from the other ranks'"
@@ -125,11 +130,11 @@ def _may_grow(tensor: Tensor) -> bool:
     return not (isinstance(tensor, nn.Parameter) or tensor.requires_grad or is_sharded(tensor))
 
 
-def _batches(tensors: Mapping[str, Tensor], names: list[str]) -> Iterator[list[str]]:
+def _batches(tensors: Mapping[str, Tensor]) -> Iterator[list[str]]:
     batch: list[str] = []
     size = 0
-    for name in names:
-        nbytes = as_stored(tensors[name]).nbytes
+    for name, tensor in tensors.items():
+        nbytes = as_stored(tensor).nbytes
         if batch and size + nbytes > BATCH_BYTES:
             yield batch
             batch, size = [], 0

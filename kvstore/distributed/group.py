@@ -16,7 +16,7 @@ import numpy as np
 
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.operation import UNTIL_DEADLINE, Answer, Request
+from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.errors import PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.network.messages import AllGather, AllGathered, DropParcel, GetPiece, PutPiece
@@ -46,14 +46,14 @@ class StoreGroup(Group):
         self._locked = locked
         self._admits_joiners = admits_joiners
         self._round: int | None = None
-        self._timeout: float | None = None
+        self._deadline: float | None = None
         self._turns: Counter[tuple[str, int | None]] = Counter()
         """The number of all-gathers so far, by topic and round. It pairs up the calls of different ranks."""
 
-    def at_round(self, round: int | None, timeout: float | None) -> StoreGroup:
+    def at_round(self, round: int | None, deadline: float | None) -> StoreGroup:
         group = copy.copy(self)  # shares the turns
         group._round = round
-        group._timeout = timeout
+        group._deadline = deadline
         return group
 
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
@@ -65,27 +65,15 @@ class StoreGroup(Group):
                 topic=topic,
                 turn=self._turns[topic, self._round],
                 round=self._round,
+                deadline=self._deadline,
                 value=text.decode(),
                 timeout=UNTIL_DEADLINE,
             )
-            answer, frames = self._ask_scheduler(message)
+            ((answer, frames),) = self._calls.run(f"agreement on {topic}", [Request(SCHEDULER, message)])
         answer = cast(AllGathered, answer)
         gathered = Gathered({rank: bytes(frames[index]) for rank, index in answer.ranks})
         gathered.is_late = answer.is_late
         return gathered
-
-    def _ask_scheduler(self, message: AllGather) -> Answer:
-        request = Request(SCHEDULER, message)
-        handle = self._calls.start(f"agreement on {message.topic}", [request])
-        if self._timeout is None:
-            self._calls.wait(handle)
-        else:
-            try:
-                handle.wait(self._timeout)
-            finally:
-                handle.give_up()
-        assert request.answer is not None
-        return request.answer
 
     def transfer(
         self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str

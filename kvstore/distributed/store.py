@@ -37,6 +37,7 @@ from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupport
 from kvstore.group.group import Group
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
+from kvstore.piggyback import is_piggyback_key
 from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held
@@ -373,9 +374,9 @@ class DistStore(KVStore):
     def group(self) -> Group:
         return self._group
 
-    def group_at_round(self, timeout: float | None = None) -> Group:
+    def group_at_round(self, deadline: float | None = None) -> Group:
         # Asynchronous workers are at different rounds, so only the order of their calls can pair them up.
-        return self._group.at_round(self.round if self._sync else None, timeout)
+        return self._group.at_round(self.round if self._sync else None, deadline)
 
     def expect_identical_pushes(self) -> None:
         """Turn off the warning that this worker pushes the same values as another. Call it before the first push."""
@@ -462,9 +463,10 @@ class DistStore(KVStore):
         config = self._config
         template = describe_value(array, key, config.chunk_elements)
         on_one_server = self._settings.needs_one_server(key, template)
+        average = self._average and not is_piggyback_key(key)  # a mean of integers would be rounded
         new = (RowKey if template.row_sparse else DistKey)(
             key=key, template=template, chunk_elements=config.chunk_elements, num_servers=config.num_servers,
-            rank=self.rank, on_one_server=on_one_server, sync=self._sync, average=self._average,
+            rank=self.rank, on_one_server=on_one_server, sync=self._sync, average=average,
             staleness=-1 if config.staleness is None else config.staleness,
             on_stale=config.on_stale, epoch=1, entered=self._assigner.entered, extrapolated=key in self._extrapolated,
         )  # fmt: skip

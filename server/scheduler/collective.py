@@ -1,19 +1,21 @@
 """The scheduler's side of barriers and all-gathers: whom a call waits for, and what each caller gets. Pure.
 
 Calls with the same topic, round and turn belong together. They are settled once, with one outcome for all: the values,
-a worker that is gone, or the earliest deadline of the callers. A worker that repeats its call, or comes late, gets the
+a worker that is gone, or the earliest timeout of the callers. A worker that repeats its call, or comes late, gets the
 same outcome. A worker makes one call at a time, so once all are in different calls, these fail at once.
 
 - A barrier, or an all-gather without a round, waits for the workers that began the job. A replacement worker is at
   another point of its program, and is answered at once.
 - An all-gather at a round waits for all workers that take part in rounds. A worker that is still entering may take
-  part too. If it comes late, it gets the result without its own value.
+  part too. If it comes late, it gets the result without its own value. So does a worker that has missed the
+  deadline of an all-gather at this round.
 
 When a worker is out, a job that needs it calls `depart`, which fails the calls. Other jobs call `expect`.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -60,7 +62,7 @@ class _Name(NamedTuple):
 class _Call:
     request: Barrier | AllGather
     incarnation: int
-    deadline: float
+    expires: float
 
 
 @dataclass
@@ -83,6 +85,8 @@ class _Gathering:
 
     name: _Name
     began: float
+    deadline: float = math.inf
+    """When it completes without the workers that have not called."""
     calls: dict[int, _Call] = field(default_factory=dict)
     outcome: _Values | KVStoreError | None = None
     missing: set[int] = field(default_factory=set)
@@ -109,6 +113,8 @@ class Collective:
         self._next_barrier = 1
         self._latest_round: int | None = None
         """That of the last all-gather at a round. Its outcomes are kept for workers that are still joining."""
+        self._absent: dict[int, Set[int]] = {}
+        """The workers that have missed a deadline, for the last round in which some did."""
         self._settings: dict[str, list[_Values]] = {}
         """The values on which the workers agreed, for each topic that begins with `SETTINGS_TOPIC`."""
 
@@ -147,6 +153,8 @@ class Collective:
         if is_repeat:
             return []
         gathering.calls[request.rank] = _Call(request, incarnation, now + request.timeout)
+        if isinstance(request, AllGather) and request.deadline is not None and request.rank in self._awaited(gathering):
+            gathering.deadline = min(gathering.deadline, now + request.deadline)
         return self._settle_if_decided(gathering) or self._settle_deadlock()
 
     def depart(self, gone: Gone) -> list[Answer]:
@@ -178,15 +186,19 @@ class Collective:
         """Restart the callers' timeouts, because a transfer has made progress or a worker is busy."""
         for gathering in self._open():
             for call in gathering.calls.values():
-                call.deadline = now + call.request.timeout
+                call.expires = now + call.request.timeout
 
     def tick(self, now: float) -> list[Answer]:
         """Settle the overdue calls, and forget those that no worker can ask about again."""
         answers: list[Answer] = []
         for gathering in self._open():
-            deadline = min(call.deadline for call in gathering.calls.values())
-            if now >= deadline:
-                answers += self._settle(gathering, self._timeout_error(gathering, deadline))
+            expires = min(call.expires for call in gathering.calls.values())
+            if gathering.name.round is not None and now >= gathering.deadline:
+                members = self._original | self._replacements
+                self._absent = {gathering.name.round: members - gathering.calls.keys()}
+                answers += self._settle_if_decided(gathering)
+            elif now >= expires:
+                answers += self._settle(gathering, self._timeout_error(gathering, expires))
         for gathering in list(self._gatherings.values()):
             if self._is_obsolete(gathering, now):
                 del self._gatherings[gathering.name]
@@ -198,7 +210,7 @@ class Collective:
     def _awaited(self, gathering: _Gathering) -> Set[int]:
         if gathering.name.round is None:
             return self._original
-        return self._original | self._replacements
+        return (self._original | self._replacements) - self._absent.get(gathering.name.round, set())
 
     def _recorded_settings(self, request: Barrier | AllGather) -> _Values:
         """A replacement repeats its script's start, so any settings that the job has had are right for it."""
@@ -229,7 +241,8 @@ class Collective:
 
     def _values(self, gathering: _Gathering) -> _Values:
         """The first rank is the root, so those that have trained the longest come first."""
-        ranks = sorted(gathering.calls, key=lambda rank: (rank not in self._original, rank in self._entering, rank))
+        awaited = self._awaited(gathering)
+        ranks = sorted(gathering.calls, key=lambda rank: (rank not in awaited, rank not in self._original, rank))
         frame_of: dict[str, int] = {}
         values = _Values()
         for rank in ranks:
@@ -244,11 +257,13 @@ class Collective:
         awaited: set[int] = set()
         waiting: dict[int, _Name] = {}
         for gathering in self._open():
+            if gathering.deadline < math.inf:
+                continue  # it ends without the others
             awaited |= self._awaited(gathering)
             for rank, call in gathering.calls.items():
                 if call.request.sequence > self._answered.get((rank, call.incarnation), -1):
                     waiting[rank] = gathering.name
-        if not awaited - self._gone.keys() <= waiting.keys():
+        if not waiting or not awaited - self._gone.keys() <= waiting.keys():
             return []
         ranks_by_call: dict[_Name, list[int]] = {}
         for rank in sorted(waiting):
@@ -258,7 +273,8 @@ class Collective:
             f"deadlock: the workers are waiting for each other in different calls: {'; '.join(places[:_CALLS_SHOWN])}. "
             "Make these calls on every rank, in the same order"
         )
-        return [answer for gathering in self._open() for answer in self._settle(gathering, error)]
+        blocked = [gathering for gathering in self._open() if gathering.deadline == math.inf]
+        return [answer for gathering in blocked for answer in self._settle(gathering, error)]
 
     def _settle(self, gathering: _Gathering, outcome: _Values | KVStoreError) -> list[Answer]:
         gathering.outcome = outcome
@@ -281,11 +297,11 @@ class Collective:
                 return PeerLeftError(f"{text} closed its store without calling it", role=str(gone.role), rank=rank)
         return None
 
-    def _timeout_error(self, gathering: _Gathering, deadline: float) -> OperationTimeoutError:
+    def _timeout_error(self, gathering: _Gathering, expires: float) -> OperationTimeoutError:
         awaited = self._awaited(gathering)
         missing = sorted(awaited - gathering.calls.keys())
         return OperationTimeoutError(
-            f"{gathering.name} did not complete within {round(deadline - gathering.began, 1):g} s: not called "
+            f"{gathering.name} did not complete within {round(expires - gathering.began, 1):g} s: not called "
             f"yet by worker {listed(missing)} (of {len(awaited)}) (KVSTORE_TIMEOUT sets the limit)",
             rank=missing[0],
         )
@@ -296,4 +312,4 @@ class Collective:
         if gathering.name.round is not None and gathering.name.round == self._latest_round:
             return False
         # A caller repeats its request, after a lost connection, until its own timeout.
-        return now > max(call.deadline for call in gathering.calls.values())
+        return now > max(call.expires for call in gathering.calls.values())

@@ -55,7 +55,9 @@ def _(collective: Collective) -> None:
     for gathering in collective._gatherings.values():
         assert gathering.calls, f"{gathering.name} was opened by nobody"
         if gathering.outcome is None:
-            assert gathering.calls.keys() <= collective._awaited(gathering) | collective._entering, gathering
+            assert gathering.calls.keys() <= collective._original | collective._replacements | collective._entering, (
+                gathering
+            )
             assert collective._obstacle(gathering) is None, f"{gathering.name} waits for a process that is gone"
             assert collective._awaited(gathering) - gathering.calls.keys(), f"{gathering.name} is not answered"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.shared_types import Count, PatientRequest, Rank, Tagged, WorkerRequest
+from kvstore.shared_types import Count, PatientRequest, Rank, Seconds, Tagged, WorkerRequest
 
 
 class Barrier(PatientRequest, frozen=True, kw_only=True, tag="barrier"):
@@ -15,12 +15,14 @@ class AllGather(PatientRequest, frozen=True, kw_only=True, tag="all_gather"):
     """This worker's `turn`-th value for `topic`. The scheduler answers with AllGathered.
 
     With a `round`, the turns count from that round of the store, and workers that joined later take part too.
+    With a `deadline` as well, the call completes after so many seconds without the workers that have not made it.
     """
 
     topic: str
     turn: Count
     value: str
     round: Count | None = None
+    deadline: Seconds | None = None
 
 
 class AllGathered(Tagged, frozen=True, kw_only=True, tag="all_gathered"):

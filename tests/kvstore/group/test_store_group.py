@@ -5,7 +5,7 @@ import pytest
 
 import kvstore
 from kvstore.distributed.group import PIECE_BYTES
-from kvstore.errors import CheckpointError, KVStoreError, MismatchError, OperationTimeoutError
+from kvstore.errors import CheckpointError, KVStoreError, MismatchError
 from kvstore.group.group import ranks_by_host
 from tests.kvstore.local_steps.test_catch_up import replace
 
@@ -107,7 +107,12 @@ def test_a_replacement_takes_part_at_a_round_and_is_not_the_root(make_job):
     assert all(np.array_equal(data, random_bytes(1, 9)) for data in received)
 
 
-def test_an_all_gather_with_a_timeout_ends_although_the_others_are_busy(make_job):
-    first, _ = make_job(2).stores
-    with pytest.raises(OperationTimeoutError):
-        first.group_at_round(timeout=0.2).all_gather(None, "facts")
+def test_after_a_deadline_no_collective_of_the_round_waits_for_the_late_worker(make_job):
+    late, punctual = make_job(2).stores
+    assert punctual.group_at_round(deadline=0.1).all_gather("a", "first") == {1: "a"}
+    assert punctual.group_at_round().all_gather("b", "second") == {1: "b"}
+    results = [
+        late.group_at_round(deadline=0.1).all_gather("c", "first"),
+        late.group_at_round().all_gather("d", "second"),
+    ]
+    assert results == [{1: "a"}, {1: "b"}] and all(result.is_late for result in results)
