@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from kvstore.bindings.accelerate import internals
-from kvstore.bindings.torch.machines import find_machines
+from kvstore.bindings.torch.ddp.connect import find_machines
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.errors import ConfigError
 

@@ -8,7 +8,7 @@ written once, here and in `bindings/torch/equalize.py`.
 | `SingleProcessGroup` | one | this file |
 | `StoreGroup` | the workers of a distributed store | `kvstore/distributed/group.py` |
 | `Replica` | the processes that share a model under `LocalSteps` | `bindings/torch/local_steps/replica.py` |
-| the DDP hook's channels | a process group | `bindings/torch/ddp/` |
+| `BaseChannel` | a process group, for the DDP hook and for checkpoints | `bindings/torch/ddp/channel.py` |
 
 Every rank of a group must make the same calls in the same order. A `topic` names a call in error messages. Over a
 store it also keeps different calls apart.
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from kvstore.errors import CheckpointError
-from kvstore.group.mismatch import abridged, late_mismatch_error, mismatch_error
+from kvstore.group.mismatch import abridged, is_abridged, late_mismatch_error, mismatch_error
 from kvstore.shared_types import SETTINGS_TOPIC, Failure
 
 if TYPE_CHECKING:
@@ -56,10 +56,12 @@ class Group(ABC):
     Attributes:
         rank: this process's rank, as the user knows it. The ranks of a group need not be consecutive.
         size: the number of ranks, including any that are lost.
+        longest_text: the characters of a string that fit into one all-gather, even if JSON has to escape them all.
     """
 
     rank: int
     size: int
+    longest_text = 150_000
 
     @abstractmethod
     def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
@@ -114,12 +116,15 @@ class Group(ABC):
 
     def check_equal(self, value: str, topic: str) -> None:
         """Raise MismatchError on all ranks unless they pass the same text. Of JSON objects, it names the fields."""
-        value = abridged(value)
-        values = self.all_gather(value, topic, str)
-        if all(other == value for other in values.values()):
+        own = abridged(value)
+        values = self.all_gather(own, topic, str)
+        if all(other == own for other in values.values()):
             return
         if values.is_late:
-            raise late_mismatch_error(topic, self.rank, value, values[values.root])
+            raise late_mismatch_error(topic, self.rank, own, values[values.root])
+        if any(is_abridged(other) for other in values.values()):
+            # The difference may lie in the part that was cut off, and the error has to name it.
+            values = self.all_gather(abridged(value, self.longest_text), topic, str)
         raise mismatch_error(topic, values)
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:

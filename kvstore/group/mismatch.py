@@ -15,12 +15,17 @@ _VALUES_SHOWN = 8
 _RANKS_SHOWN = 10
 
 
-def abridged(value: str) -> str:
+def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:
     """Return a text that is equal exactly where the values are, and short enough to send to all ranks."""
-    if len(value) <= _CHARACTERS_COMPARED:
+    if len(value) <= characters:
         return value
     digest = hashlib.blake2b(value.encode(), digest_size=16).hexdigest()
-    return f"{value[:_CHARACTERS_COMPARED]}... ({len(value)} characters, digest {digest})"
+    return f"{value[:characters]}... ({len(value)} characters, digest {digest})"
+
+
+def is_abridged(text: str) -> bool:
+    """Whether this result of `abridged` lacks a part of its value."""
+    return len(text) > _CHARACTERS_COMPARED
 
 
 def mismatch_error(topic: str, values: Mapping[int, str]) -> MismatchError:

@@ -1,14 +1,13 @@
 """Large transfers among all ranks: gathers their states for a checkpoint that is one file, and equalizes their models.
 
-On a slow link they take longer than a process group's timeout. So they are sent in pieces, each with a deadline of its
-own. Every rank takes part in every piece, so none waits in a later collective of the framework.
+On a slow link they take longer than a process group's timeout. So they use a channel, which sends them in pieces that
+each have a deadline.
 """
 
 from __future__ import annotations
 
 import os
-import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from typing import Any
@@ -20,15 +19,17 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, finish, sending_device, timeout_of
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, sending_device, timeout_of
 from kvstore.bindings.torch.ddp.streams.connect import fastest
-from kvstore.bindings.torch.parameters import as_stored
+from kvstore.bindings.torch.equalize import equalize as equalize_tensors
 from kvstore.errors import OperationTimeoutError, PeerLostError
+from kvstore.group.group import Group
 from kvstore.launchers.process_group import new_subgroups
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
-PIECE_BYTES = 2**24
+STREAMS_ABOVE_BYTES = 2**24
+"""Opening parallel streams takes many round trips, which only a larger transfer makes up for."""
 _GLOO_GROUPS: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 """The group for these transfers, by default process group. None: the pieces are sent over the default group."""
 
@@ -44,62 +45,75 @@ def gather_states(state: Any, device: torch.device) -> list[Any]:
     """
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return [state]
-    data = torch.from_numpy(_serialized(state, dist.get_rank()))
     with _connected("gathering a checkpoint", device) as channel:
-        sizes = [size for (size,) in _all_gather(channel, [len(data)])]
-        routes = [(sender, 0, size) for sender, size in enumerate(sizes) if sender]
-        received = _transfer(channel, data, routes, device)
-    if channel.rank:
-        return []
-    return [state, *(deserialize(received.pop(rank).numpy(), f"the state of rank {rank}") for rank, _, _ in routes)]
+        return _gather(state, channel)
 
 
 def gather_through_store(state: Any, store: KVStore) -> list[Any]:
     """As `gather_states`, among the workers of a store. The servers hold one worker's state at a time."""
-    received = store.group.gather_bytes(_serialized(state, store.rank), "the workers' states")
-    if store.rank:
-        return []
-    return [state, *(deserialize(received.pop(rank), f"the state of worker {rank}") for rank in sorted(received))]
+    return _gather(state, store.group)
 
 
 def equalize(model: torch.nn.Module, device: torch.device, exclude: Iterable[torch.Tensor] = ()) -> None:
     """Give all ranks rank 0's parameters and buffers. Only those whose checksums differ are sent."""
     excluded = set(map(id, exclude))
-    tensors = [
-        as_stored(t) for t in (*model.parameters(), *persistent_buffers(model).values()) if id(t) not in excluded
-    ]
+    tensors = dict(model.named_parameters()) | persistent_buffers(model)
+    included = {name: tensor for name, tensor in tensors.items() if id(tensor) not in excluded}
     with _connected("equalizing the model", device) as channel:
-        checksums = _all_gather(channel, [zlib.crc32(_bytes_of(tensor).numpy().data) for tensor in tensors])
-        differing = [tensor for tensor, *sums in zip(tensors, *checksums, strict=True) if len(set(sums)) > 1]
-        if not differing:
-            return
-        data = torch.cat([_bytes_of(tensor) for tensor in differing])
-        stale = [rank for rank, own in enumerate(checksums) if own != checksums[0]]
-        received = _transfer(channel, data, [(0, rank, len(data)) for rank in stale], device)
-    if channel.rank in stale:
-        parts = received[0].split([tensor.nbytes for tensor in differing])
-        for tensor, part in zip(differing, parts, strict=True):
-            tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
+        equalize_tensors(channel, included, "the model")
 
 
-def _serialized(state: Any, rank: int) -> NDArray:
-    return serialize(state) if rank else np.empty(0, np.uint8)
+def _gather(state: Any, group: Group) -> list[Any]:
+    topic = "the ranks' states"
+    if group.rank != 0:
+        group.gather_bytes(serialize(state), topic)
+        return []
+    received = group.gather_bytes(np.empty(0, np.uint8), topic)
+    # Popping frees each rank's bytes before the next state is built.
+    return [state, *(deserialize(received.pop(rank), f"the state of rank {rank}") for rank in sorted(received))]
 
 
-def _bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to("cpu", copy=True, memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+class _TransferChannel(Channel):
+    """A channel that looks for a faster one when the first large transfer begins."""
+
+    def __init__(self, group: Any, device: torch.device | None, timeout: timedelta) -> None:
+        super().__init__(group, device)
+        self._timeout = timeout
+        self._fastest: BaseChannel | None = None
+
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        if self._fastest is None:
+            if max(sizes.values()) <= STREAMS_ABOVE_BYTES:
+                return super().transfer(data, sizes, receivers, topic)
+            self._fastest = fastest(Channel(self.backend, self.device), self._timeout)
+        return self._fastest.transfer(data, sizes, receivers, topic)
+
+    def close(self) -> None:
+        if self._fastest is not None:
+            self._fastest.close()
+        super().close()
 
 
 @contextmanager
-def _connected(purpose: str, device: torch.device) -> Iterator[Channel]:
+def _connected(purpose: str, device: torch.device) -> Iterator[Group]:
     """Yield a channel among all ranks, and name the purpose in its errors."""
     world = dist.group.WORLD
     device = sending_device(world, device)
+    timeout = max(timeout_of(world, device), dist.default_pg_timeout)
     if world not in _GLOO_GROUPS:
-        ranks, can_connect = range(dist.get_world_size()), _gloo_can_connect(device)
-        _GLOO_GROUPS[world] = new_subgroups([ranks], _piece_timeout(device), "gloo") if can_connect else None
+        gloo_group = None
+        if _gloo_can_connect(device):
+            gloo_group = new_subgroups([range(dist.get_world_size())], timeout, "gloo")
+        _GLOO_GROUPS[world] = gloo_group
+    if _GLOO_GROUPS[world] is None:
+        channel = _TransferChannel(world, device, timeout)
+    else:
+        channel = _TransferChannel(_GLOO_GROUPS[world], None, timeout)
     try:
-        yield Channel(world, device) if _GLOO_GROUPS[world] is None else Channel(_GLOO_GROUPS[world])
+        with closing(channel):
+            yield channel
     except (OperationTimeoutError, PeerLostError) as error:
         raise type(error)(
             f"rank {dist.get_rank()} failed while {purpose}: another rank has ended, hangs, or does not take part. "
@@ -114,34 +128,3 @@ def _gloo_can_connect(device: torch.device) -> bool:
     )
     dist.all_reduce(configured, dist.ReduceOp.MIN)
     return bool(configured)
-
-
-def _piece_timeout(device: torch.device) -> timedelta:
-    timeout: timedelta = max(timeout_of(dist.group.WORLD, device), dist.default_pg_timeout)
-    return timeout
-
-
-def _all_gather(channel: BaseChannel, numbers: Sequence[int]) -> list[list[int]]:
-    """Return the numbers of each rank, which may need 64 bits."""
-    own = torch.tensor(numbers, dtype=torch.int64, device="cpu").view(torch.int32)
-    gathered = torch.tensor(channel.all_gather(own.tolist()), dtype=torch.int32, device="cpu")
-    found: list[list[int]] = gathered.view(torch.int64).tolist()
-    return found
-
-
-def _transfer(
-    channel: Channel, data: torch.Tensor, routes: Sequence[tuple[int, int, int]], device: torch.device
-) -> dict[int, torch.Tensor]:
-    """Send `data` along each route (sender, receiver, size) that starts here. Return the bytes received, by sender."""
-    receivers = {receiver for sender, receiver, _ in routes if sender == channel.rank}
-    received = {sender: data.new_empty(size) for sender, receiver, size in routes if receiver == channel.rank}
-    ranks, longest = range(channel.world_size), max(size for _, _, size in routes)
-    with closing(fastest(channel, _piece_timeout(device)) if longest > PIECE_BYTES else channel) as link:
-        for start in range(0, longest, PIECE_BYTES):
-            piece, nothing = data[start : start + PIECE_BYTES], data[:0]
-            targets = [received.get(rank, nothing)[start : start + PIECE_BYTES] for rank in ranks]
-            messages = [piece if rank in receivers else nothing for rank in ranks]
-            arrived = finish(link.exchange(link.tag(), messages, [len(target) for target in targets], PIECE_BYTES))
-            for target, message in zip(targets, arrived, strict=True):
-                target.copy_(message)
-    return received

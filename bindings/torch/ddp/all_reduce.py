@@ -122,7 +122,7 @@ def _write(pieces: Pieces, coder: Coder, messages: Sequence[Tensor]) -> None:
 
 
 def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
-    rank, ranks = channel.rank, channel.world_size
+    rank, ranks = channel.rank, channel.size
     first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
     groups = _by_owner(pieces, ranks)
     messages = coder.encode(groups)
@@ -134,7 +134,7 @@ def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[lis
 
 
 def _gather(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
-    messages = coder.encode([pieces]) * channel.world_size
+    messages = coder.encode([pieces]) * channel.size
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     return (yield from channel.exchange(channel.tag(), messages, sizes, _most_bytes(pieces)))
 

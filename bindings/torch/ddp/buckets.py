@@ -45,7 +45,7 @@ def hook_factory(factory: Factory) -> Factory:
 class Names:
     """The names of parameters, and which of them are exempt from compression.
 
-    DDP does not tell hooks any names. Without a model, parameters are numbered as they first appear, which is in the
+    DDP gives hooks no names. Without a model, parameters are numbered as they first appear, which is in the
     same order on all ranks.
     """
 

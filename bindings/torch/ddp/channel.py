@@ -4,28 +4,36 @@ from __future__ import annotations
 
 import itertools
 import math
+import struct
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, ClassVar, TypeAlias, TypeVar
 
-import msgspec
+import numpy as np
 
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import OperationTimeoutError, PayloadError, PeerLostError
+from kvstore.group.group import Gathered, Group
+from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[Future[Any] | None, None, T]
 """Work that yields before each wait for other ranks: a future that is done when the wait is over, if there is one."""
 
+PIECE_BYTES = 2**24
+"""A transfer is sent in pieces of this size, because a collective's timeout covers all of it, however it progresses."""
+
 _PROBES = 3
-_MOST_VALUE_BYTES = 2**26
+_LENGTH = struct.Struct("<I")
+_SHORT_TEXT_BYTES = 256
+_MOST_TEXT_BYTES = 2**26
 _LEAST_SEGMENT = 2**19
 _SEGMENT_PER_SECOND = 2e8
 """With collectives, each segment costs about two round trips. So it has at least the elements that one core encodes
@@ -42,19 +50,22 @@ def finish(steps: Steps[T]) -> T:
         return result
 
 
-class BaseChannel(ABC):
-    """Exchanges messages, 1-d tensors of bytes, among all its ranks.
+class BaseChannel(Group):
+    """Exchanges messages, 1-d tensors of bytes, among all its ranks. The collectives of a `Group` are built on that.
 
-    `ranks` are their numbers in the user's process group, by which errors name them; None if these are the same.
+    A channel numbers its ranks from 0. `ranks` are their numbers in the user's process group, by which the errors of
+    an exchange name them; None if these are the same.
     """
+
+    longest_text = _MOST_TEXT_BYTES // 8
 
     ordered: ClassVar[bool]
     """Whether all ranks have to take the steps of their exchanges in the same order."""
 
-    def __init__(self, rank: int, world_size: int, ranks: Sequence[int] | None = None) -> None:
+    def __init__(self, rank: int, size: int, ranks: Sequence[int] | None = None) -> None:
         self.rank = rank
-        self.world_size = world_size
-        self.ranks = ranks or range(world_size)
+        self.size = size
+        self.ranks = ranks or range(size)
         self.name = self.ranks[rank]
         self.bytes_sent = 0
         self._tags = itertools.count()
@@ -85,15 +96,54 @@ class BaseChannel(ABC):
         found: list[list[int]] = torch.stack(received).view(torch.int32).tolist()
         return found
 
-    def all_gather(self, numbers: Sequence[int]) -> list[list[int]]:
+    def all_gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """Return the numbers of each rank. Blocks, and raises as `exchange`."""
-        return finish(self.exchange_numbers([numbers] * self.world_size))
+        return finish(self.exchange_numbers([numbers] * self.size))
 
-    def all_gather_values(self, own: T, kind: type[T]) -> list[T]:
-        """As `all_gather`, for a value that msgspec can encode."""
-        message = torch.frombuffer(bytearray(msgspec.msgpack.encode(own)), dtype=torch.uint8)
-        received = finish(self.exchange(self.tag(), [message] * self.world_size, None, _MOST_VALUE_BYTES))
-        return [msgspec.msgpack.decode(other.numpy().data, type=kind) for other in received]
+    def all_gather_json(self, text: bytes, topic: str) -> Gathered[bytes]:
+        """A text's beginning is sent together with its length, so short texts take only one round trip."""
+        beginning, rest = text[:_SHORT_TEXT_BYTES], text[_SHORT_TEXT_BYTES:]
+        messages = self._all_gather_padded(_LENGTH.pack(len(text)) + beginning, _LENGTH.size + _SHORT_TEXT_BYTES)
+        lengths = [_LENGTH.unpack_from(message)[0] for message in messages]
+        texts = [message[_LENGTH.size :] for message in messages]
+        longest = max(lengths)
+        if longest > _MOST_TEXT_BYTES:
+            raise too_large(self.ranks[lengths.index(longest)], longest, _MOST_TEXT_BYTES)
+        if longest > _SHORT_TEXT_BYTES:
+            for rank, message in enumerate(self._all_gather_padded(rest, longest - _SHORT_TEXT_BYTES)):
+                texts[rank] += message
+        return Gathered({rank: texts[rank][:length] for rank, length in enumerate(lengths)})
+
+    def _all_gather_padded(self, data: bytes, size: int) -> list[bytes]:
+        message = torch.frombuffer(bytearray(data.ljust(size)), dtype=torch.uint8)
+        return [other.numpy().tobytes() for other in self._all_gather_tensor(message)]
+
+    def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        """Return each rank's message. All have the same size, and are in host memory."""
+        return finish(self.exchange(self.tag(), [message] * self.size, [len(message)] * self.size, len(message)))
+
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        """Every rank takes part in every piece, so none runs into the timeout of its next collective meanwhile."""
+        received: dict[int, NDArray] = {}
+        if self.rank in receivers:
+            received = {sender: np.empty(size, np.uint8) for sender, size in sizes.items()}
+        nothing = torch.empty(0, dtype=torch.uint8, device="cpu")
+        for start in range(0, max(sizes.values()), PIECE_BYTES):
+            piece = slice(start, start + PIECE_BYTES)
+            messages = [nothing] * self.size
+            if data is not None:
+                outgoing = torch.from_numpy(data[piece])
+                for receiver in receivers:
+                    messages[receiver] = outgoing
+            expected = [0] * self.size
+            for sender, buffer in received.items():
+                expected[sender] = len(buffer[piece])
+            arrived = finish(self.exchange(self.tag(), messages, expected, PIECE_BYTES))
+            for sender, buffer in received.items():
+                buffer[piece] = arrived[sender].numpy()
+        return received
 
     @abstractmethod
     def segment_elements(self) -> float:
@@ -151,9 +201,10 @@ class Channel(BaseChannel):
         best = math.inf
         for _ in range(_PROBES):
             start = time.perf_counter()
-            self.all_gather([0])
+            self.all_gather_numbers([0])
             best = min(best, time.perf_counter() - start)
-        self._round_trip = max(own for (own,) in self.all_gather([int(min(best, 60) * 1e6)])) / 1e6
+        microseconds = self.all_gather_numbers([int(min(best, 60) * 1e6)])
+        self._round_trip = max(own for (own,) in microseconds) / 1e6
         return self._round_trip
 
     def segment_elements(self) -> float:
@@ -167,7 +218,7 @@ class Channel(BaseChannel):
     def _start(self, messages: Sequence[Tensor], sizes: Sequence[int]) -> Callable[[], list[Tensor]]:
         """Issue the collective, and return a function that waits for its result."""
         own = messages[self.rank]
-        if self.world_size == 1:
+        if self.size == 1:
             return lambda: [own]
         sending = [0 if rank == self.rank else message.numel() for rank, message in enumerate(messages)]
         receiving = [0 if rank == self.rank else size for rank, size in enumerate(sizes)]
@@ -204,8 +255,10 @@ def reporting(rank: int) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        late = "timed out" in str(error).lower() or "timeout" in str(error).lower()
-        raise (timed_out if late else lost_connection)(rank, f"PyTorch reported: {error}") from error
+        detail = f"PyTorch reported: {error}"
+        if "timed out" in detail.lower() or "timeout" in detail.lower():
+            raise timed_out(rank, detail) from error
+        raise lost_connection(rank, detail) from error
 
 
 def uses_nccl(group: Any, device: torch.device) -> bool:

@@ -7,14 +7,11 @@ import zlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
 
-import msgspec
-
 import torch
 from kvstore.bindings.torch.ddp.channel import BaseChannel
 from kvstore.bindings.torch.ddp.plan import Entry, Gradient
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
-from kvstore.errors import MismatchError
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
@@ -32,40 +29,19 @@ def settings_of(
     params: Params, exempt: Collection[str], gradients: Sequence[Gradient], entries: Mapping[str, Entry]
 ) -> Settings:
     """Describe a hook with these entries in its plan, whose next tensor holds `gradients`."""
+    exempt_names = {*exempt, *(gradient.name for gradient in gradients if gradient.exempt)}
+    parameters = {}
+    for place, gradient in enumerate(gradients):
+        parameters[str(place)] = f"{gradient.name!r} ({gradient.dtype.name}, shape {gradient.shape})"
+    states = {}
+    for name, entry in sorted(entries.items()):
+        states[name] = f"at step {entry.round} (chunks {zlib.crc32(repr(entry.cuts).encode()):08x})"
     return {
-        "compression_params": {repr(name): value for name, value in params_to_strings(params).items()},
-        "`exempt` patterns": {
-            repr(name): "exempt" for name in sorted({*exempt, *(each.name for each in gradients if each.exempt)})
-        },
-        "parameters": {
-            f"number {place} of the bucket": f"{each.name!r} ({each.dtype.name}, shape {each.shape})"
-            for place, each in enumerate(gradients)
-        },
-        "loaded states": {
-            repr(name): f"at step {entry.round} (chunks {zlib.crc32(repr(entry.cuts).encode()):08x})"
-            for name, entry in sorted(entries.items())
-        },
+        "compression_params": dict(sorted(params_to_strings(params).items())),
+        "exempt": dict.fromkeys(sorted(exempt_names), "yes"),
+        "parameters of the bucket": parameters,
+        "loaded states": states,
     }
-
-
-def agree(channel: BaseChannel, settings: Settings, numbers: Sequence[int]) -> list[list[int]]:
-    """Return the numbers of each rank. Raises MismatchError on all ranks if their settings differ."""
-    found = channel.all_gather([zlib.crc32(msgspec.msgpack.encode(settings)) >> 1, *numbers])
-    if len({checksum for checksum, *_ in found}) > 1:
-        for rank, other in enumerate(channel.all_gather_values(settings, Settings)):
-            _compare(other, rank, settings, channel.rank)
-    return [row[1:] for row in found]
-
-
-def _compare(other: Settings, rank: int, own: Settings, own_rank: int) -> None:
-    for kind, values in own.items():
-        for name in values | other[kind]:
-            theirs, ours = (found.get(name, "absent") for found in (other[kind], values))
-            if theirs != ours:
-                raise MismatchError(
-                    f"rank {rank} and rank {own_rank} have different {kind}: {name} is {theirs} on rank {rank}, but "
-                    f"{ours} on rank {own_rank}. They must be the same on every rank", rank=rank,
-                )  # fmt: skip
 
 
 class SameBatches:
@@ -92,7 +68,9 @@ class SameBatches:
         own, length = torch.zeros(_BLOCKS), max(len(flat) // _BLOCKS, 1)
         blocks = flat[: length * _BLOCKS].view(-1, length)
         own[: len(blocks)] = blocks.sum(1).cpu()
-        sums = torch.tensor(channel.all_gather(own.view(torch.int32).tolist()), dtype=torch.int32).view(torch.float32)
+        sums = torch.tensor(channel.all_gather_numbers(own.view(torch.int32).tolist()), dtype=torch.int32).view(
+            torch.float32
+        )
         if (pair := self._judge(sums.double(), len(blocks), gradients)) and channel.rank == 0:
             log.warning(
                 "ranks %d and %d compute the same gradients, so they seem to read the same batches, and one of them "

@@ -22,10 +22,11 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, 
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.streams.connect import fastest, own_host
-from kvstore.bindings.torch.machines import find_machines
 from kvstore.config import Config
 from kvstore.errors import AddressError
+from kvstore.launchers.process_group import node_name
 from kvstore.network.addresses import is_loopback, outward_host
+from torch import Tensor
 
 _NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
 """The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
@@ -39,6 +40,23 @@ def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | No
     """
     with reporting(group.rank()):
         return _Connector(group, sending_device(group, device)).connect()
+
+
+def find_machines(group: Any, device: torch.device) -> list[list[int]]:
+    """Return `Group.find_hosts` for a process group, or for the default one. Each agent of torchrun is a machine."""
+    if group is None:
+        group = dist.group.WORLD
+    return _UserGroup(group, sending_device(group, device)).find_hosts(node_name())
+
+
+class _UserGroup(Channel):
+    """The user's process group. It need not have an all-to-all, for which NCCL would connect every pair of ranks."""
+
+    def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        own = message.to(self.device)
+        messages = [torch.empty_like(own) for _ in range(self.size)]
+        dist.all_gather(messages, own, group=self.backend)
+        return [other.cpu() for other in messages]
 
 
 class _Connector:

@@ -6,14 +6,13 @@ has to be read from FSDP2's parameter group.
 FSDP2 adds that tensor to the gradients as soon as the hook returns. Waiting for the mean would stop backward at each
 module. So FSDP2 is given zeros, and the means are added at the end of backward.
 
-Under HSDP the hook runs after FSDP2's own all-reduce. So the parameter group is told that its mesh only shards.
+Under HSDP the hook runs after FSDP2's own all-reduce. So the parameter group gets a mesh that only shards.
 """
 
 from __future__ import annotations
 
 import math
-import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from functools import partial
 from typing import Any
@@ -21,18 +20,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
-from kvstore.bindings.torch.ddp.channel import BaseChannel, finish
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.equalize import equalize
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sharding import check_averaging, parameter_groups, stop_replicating
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError, MismatchError, NotSupportedError
+from kvstore.errors import ConfigError, NotSupportedError
 from torch import Tensor, nn
 
-_BROADCAST_BYTES = 2**24
-"""The most bytes of one exchange. A collective's timeout covers all of it, however it progresses."""
 _DIVISORS = ("gradient_divide_factor", "reduce_scatter_divide_factor")
 """PyTorch 2.7 has neither, and needs none: its divisor covers only the sum within a replica."""
 
@@ -80,10 +77,10 @@ def average_shards(
     process_group = _replicas([group.mesh_info for group in sharded], process_group)
     check_averaging(model)
     channel, machine = connect(process_group, next(iter(sharded)).device)
-    reducer = Reducer(policy, channel.rank, channel.world_size, machine, names.exempt)
+    reducer = Reducer(policy, channel.rank, channel.size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
-    shards = [parameter.sharded_param.detach().to_local() for group in sharded for parameter in group.fsdp_params]
-    _broadcast_in_batches(shards, channel)
+    shards = [parameter.sharded_param for group in sharded for parameter in group.fsdp_params]
+    equalize(channel, {names.name(shard): shard for shard in shards}, "average_shards")
     channel.bytes_sent = 0  # it counts the traffic of training
     for group, (name, module) in sharded.items():
         module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, stop_replicating(group)))
@@ -108,42 +105,6 @@ def _replicas(meshes: Sequence[Any], given: Any) -> Any:
                 "within each machine, on a mesh of machines x devices",
             )  # fmt: skip
     return group
-
-
-def _broadcast_in_batches(shards: Sequence[Tensor], channel: BaseChannel) -> None:
-    """Give all ranks rank 0's shards, without a round trip for each. Only those whose checksums differ are sent."""
-    layouts = channel.all_gather([zlib.crc32(repr([(shard.shape, shard.dtype) for shard in shards]).encode()) >> 1])
-    for rank, layout in enumerate(layouts):
-        if layout != layouts[channel.rank]:
-            text = f"rank {rank} and rank {channel.rank} have different shards"
-            raise MismatchError(f"{text}: all machines need the same model and as many devices", rank=rank)
-    checksums = channel.all_gather([zlib.crc32(_bytes_of(shard).numpy().data) - 2**31 for shard in shards])
-    stale = [shard for shard, *sums in zip(shards, *checksums, strict=True) if len(set(sums)) > 1]
-    for batch in _batches(stale):
-        sizes = [part.nbytes for part in batch]
-        own = torch.cat([*map(_bytes_of, batch)]) if channel.rank == 0 else torch.empty(0, dtype=torch.uint8)
-        first, *_ = finish(channel.exchange(channel.tag(), [own] * channel.world_size, None, sum(sizes)))
-        for part, data in zip(batch, first.split(sizes), strict=True):
-            part.copy_(data.clone().view(part.dtype))  # the clone is aligned
-
-
-def _batches(shards: Sequence[Tensor]) -> Iterator[list[Tensor]]:
-    """Yield flat views of all elements, at most `_BROADCAST_BYTES` at a time."""
-    batch: list[Tensor] = []
-    size = 0
-    for shard in shards:
-        for part in shard.view(-1).split(_BROADCAST_BYTES // shard.element_size()):
-            if size + part.nbytes > _BROADCAST_BYTES:
-                yield batch
-                batch, size = [], 0
-            batch.append(part)
-            size += part.nbytes
-    if batch:
-        yield batch
-
-
-def _bytes_of(shard: Tensor) -> Tensor:
-    return shard.cpu().reshape(-1).view(torch.uint8)
 
 
 class _ShardHook:

@@ -171,7 +171,7 @@ class CodecHook:
         if self._group is None:
             self._group = state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
         channel, machine = connect(self._group, device)
-        reducer = Reducer(self._policy, channel.rank, channel.world_size, machine, self._names.exempt)
+        reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
         reducer.connect_by(lambda: channel)
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer, self._loaded = reducer, Saved(self._loaded.codec)

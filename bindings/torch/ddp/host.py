@@ -130,7 +130,7 @@ def _encoder(piece: Piece, rank: int) -> KeyEncoder:
 
 @cache
 def _for_encoder(params: Params, second: bool) -> Params:
-    """NaN is refused only after all ranks have heard of it, and the mean has its momentum already."""
+    """NaN is refused only after it has reached all ranks, and the mean has its momentum already."""
     return msgspec.structs.replace(params, on_nonfinite="propagate", momentum=0.0 if second else params.momentum)
 
 

@@ -49,7 +49,7 @@ class Machine:
 
         The sum is in rank order, so its bits do not depend on the bucket, as those of a ring would.
         """
-        ranks = range(self._sums.world_size)
+        ranks = range(self._sums.size)
         for slab in segments(pieces, 1, batch.SLAB):
             shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]
             sizes = [sum(part.nbytes for part in share) for share in shares]
@@ -65,11 +65,11 @@ class Machine:
 
     def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
         """Return the machine's weighted sum of a sparse gradient. Call it in the thread of `reduce_scatter`."""
-        return finish(mean_of_rows(name, gradient, self._sums)) * (self._sums.world_size * self.layout.weight)
+        return finish(mean_of_rows(name, gradient, self._sums)) * (self._sums.size * self.layout.weight)
 
     def any(self, own: bool) -> bool:
         """Return whether any rank of the machine passes True. Call it in the thread of `reduce_scatter`."""
-        return [1] in self._sums.all_gather([own])
+        return [1] in self._sums.all_gather_numbers([own])
 
     def mean_of_rows(self, name: str, total: Tensor) -> Steps[Tensor]:
         """Return the mean over all ranks, given the result of `sum_rows`. The first rail carries it."""
@@ -116,8 +116,8 @@ class Machine:
 
     def _gather(self, messages: Sequence[Tensor]) -> _Gathered:
         channel, count = self._messages, len(self.layout.machines)
-        headers = channel.all_gather([len(messages), *map(len, messages), *[0] * (count - len(messages))])
+        headers = channel.all_gather_numbers([len(messages), *map(len, messages), *[0] * (count - len(messages))])
         sizes = [header[1 : 1 + header[0]] for header in headers]
         own = torch.cat([*messages, torch.empty(0, dtype=torch.uint8)])
-        received = finish(channel.exchange(0, [own] * channel.world_size, [*map(sum, sizes)], _MOST_BYTES))
+        received = finish(channel.exchange(0, [own] * channel.size, [*map(sum, sizes)], _MOST_BYTES))
         return [[*data.split(lengths)] if lengths else [] for data, lengths in zip(received, sizes, strict=True)]

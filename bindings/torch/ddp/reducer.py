@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
-from kvstore.bindings.torch.ddp.checks import SameBatches, Settings, agree, settings_of
+from kvstore.bindings.torch.ddp.checks import SameBatches, Settings, settings_of
 from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
 from kvstore.bindings.torch.ddp.host import HostCoder
 from kvstore.bindings.torch.ddp.layout import Layout
@@ -231,8 +231,11 @@ class Reducer:
     def _compare(self, flat: Tensor, gradients: Sequence[Gradient], settings: Settings | None) -> Steps[None]:
         channel, rail = self._open(), self._rail_channel()
         if settings:
-            segment = 0 if rail is None else int(min(rail.segment_elements(), 2**30))
-            on_devices, sizes = zip(*agree(channel, settings, [encodes_on_device(flat), segment]), strict=True)
+            channel.check_settings("the gradient hook", settings)
+            segment = 0
+            if rail is not None:
+                segment = int(min(rail.segment_elements(), 2**30))
+            on_devices, sizes = zip(*channel.all_gather_numbers([encodes_on_device(flat), segment]), strict=True)
             # The two coders frame their messages differently, so all ranks use the host's if one has to.
             self._all_on_devices, self._segment = all(on_devices), max(sizes)
         if self._same_batches.wants(gradients):

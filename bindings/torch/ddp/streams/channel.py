@@ -128,7 +128,7 @@ class _Pump:
             self._refuse_requests()
 
     def stop(self) -> None:
-        """Write the queued bytes, which may tell other ranks of a mismatch, and close the streams. Returns at once."""
+        """Write the queued bytes, which other ranks may need to report a mismatch, and close. Returns at once."""
         self._stop_by = min(self._stop_by, time.monotonic() + _DRAIN_SECONDS)
         self._wake()
 

@@ -57,14 +57,14 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
     """
     if (round_trip := channel.round_trip()) < FAR:
         return channel
-    own = host_fingerprint(), secrets.token_hex(32)
-    machines, keys = zip(*channel.all_gather_values(own, tuple[str, str]), strict=True)
+    machines = channel.find_hosts(host_fingerprint())
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
-    if len(set(machines)) == 1 or any(channel.round_trip() < FAR for _ in rechecks):  # the ranks were merely busy
+    if len(machines) == 1 or any(channel.round_trip() < FAR for _ in rechecks):  # the ranks were merely busy
         return channel
     config = _settings()
+    secret = channel.all_gather(secrets.token_hex(32), "the secret of the streams", str)[0]
     with contextlib.ExitStack() as unless_used:
-        tunnel, offer = _start_gateway(keys[0], config)
+        tunnel, offer = _start_gateway(secret, config)
         if tunnel is not None:
             unless_used.callback(tunnel.close)
         streams = _connect(channel, tunnel, offer, unless_used)
@@ -135,8 +135,9 @@ def _connect(
     channel: Channel, tunnel: Tunnel | None, offer: _Offer, cleanup: contextlib.ExitStack
 ) -> dict[int, socket.socket] | None:
     """Return the stream to each other rank, or None if collectives remain in use. `cleanup` closes the streams."""
-    rank, offers = channel.rank, channel.all_gather_values(offer, _Offer)
-    peers = [peer for peer in range(channel.world_size) if peer != rank]
+    rank = channel.rank
+    offers = list(channel.all_gather(offer, "the gateways of the streams", _Offer).values())
+    peers = [peer for peer in range(channel.size) if peer != rank]
     gateways = {peer: gateway for peer in peers if (gateway := offers[peer].gateway)}
     ends: dict[tuple[int, int], socket.socket] = {}  # by the rank that dials, and the rank dialed
     if tunnel is not None:
@@ -144,10 +145,13 @@ def _connect(
         ends |= {(rank, peer): cleanup.enter_context(tunnel.open(at, str(rank))) for peer, at in gateways.items()}
     deadline = time.monotonic() + _CONNECT_SECONDS
     while True:
-        own = {} if tunnel is None else {peer: tunnel.status(at, str(rank)) for peer, at in gateways.items()}
-        reports = channel.all_gather_values(_Progress(own, tunnel is None or time.monotonic() > deadline), _Progress)
+        progress = _Progress({}, expired=True)
+        if tunnel is not None:
+            statuses = {peer: tunnel.status(at, str(rank)) for peer, at in gateways.items()}
+            progress = _Progress(statuses, expired=time.monotonic() > deadline)
+        reports = channel.all_gather(progress, "connecting the streams", _Progress).values()
         links = [report.links for report in reports]
-        chosen = {pair: _quickest(pair, links) for pair in itertools.combinations(range(channel.world_size), 2)}
+        chosen = {pair: _quickest(pair, links) for pair in itertools.combinations(range(channel.size), 2)}
         unconnected = [pair for pair, direction in chosen.items() if direction is None]
         if not unconnected:
             break

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import math
+import re
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -257,19 +259,37 @@ def test_damaged_bytes_are_refused():
     assert (type(found), found.rank) == (PayloadError, 1)
 
 
-def test_ranks_that_differ_are_told_the_name_and_the_values():
+def test_a_mismatch_names_the_setting_the_ranks_and_the_values():
     found = Ranks(2, [AUTO, {**AUTO, "bits": 4}]).errors(drawn(2))
     assert [type(own) for own in found] == [MismatchError] * 2
-    assert "different compression_params: 'bits' is 4 on rank 1, but 2 on rank 0" in str(found[0])
+    assert re.search(r"rank 0: compression_params.bits=2, .*; rank 1: compression_params.bits=4, ", str(found[0]))
     ranks = Ranks(2)
     ranks.reducers[1]._exempt = {"of.a.later.bucket"}
-    assert "'of.a.later.bucket' is exempt on rank 1, but absent on rank 0" in str(ranks.errors(drawn(2))[0])
-    found = Ranks(2).errors([{"w": torch.ones(8, 9)}, {"w": torch.ones(9, 8)}])
-    assert "'w' (float32, shape (9, 8)) on rank 1, but 'w' (float32, shape (8, 9)) on rank 0" in str(found[0])
+    assert "rank 0: no additional settings; rank 1: exempt.of.a.later.bucket=yes" in str(ranks.errors(drawn(2))[0])
     before, ranks = Ranks(2), Ranks(2)
     before.mean(drawn(2))
     ranks.reducers[0].load_state_dict(before.reducers[0].state_dict())
     assert all("loaded states" in str(found) for found in ranks.errors(drawn(2)))
+
+
+@pytest.mark.parametrize("others", [0, 5000])
+def test_a_mismatch_names_the_one_parameter_that_differs(others):
+    common = {f"model.layers.{layer}.self_attention.output.weight": torch.ones(1) for layer in range(others)}
+    found = Ranks(2).errors([common | {"w": torch.ones(8, 9)}, common | {"w": torch.ones(9, 8)}])
+    setting = f"parameters of the bucket.{others}"
+    expected = f"; rank 0: {setting}='w' (float32, shape (8, 9)); rank 1: {setting}='w' (float32, shape (9, 8))"
+    assert [str(own).endswith(expected) for own in found] == [True, True]
+
+
+@pytest.mark.parametrize(("lengths", "collectives"), [((0, 100, 254), 1), ((0, 255, 9000), 2)])
+def test_short_values_are_gathered_in_one_round_trip(lengths, collectives):
+    ranks = Ranks(3)
+    ranks.mean(drawn(3))
+    ranks.sent()
+    with ThreadPoolExecutor(3) as threads:
+        found = list(threads.map(lambda rank: ranks.channels[rank].all_gather("x" * lengths[rank], "text"), range(3)))
+    assert found == [{rank: "x" * length for rank, length in enumerate(lengths)}] * 3
+    assert [len(own) for own in ranks.sent()] == [collectives] * 3
 
 
 def same_batches(step):

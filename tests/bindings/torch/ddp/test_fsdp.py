@@ -24,7 +24,7 @@ import torch._dynamo  # which optimizers import: here once for all processes
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from kvstore.bindings.torch import LocalSteps, average_shards
-from kvstore.bindings.torch.ddp import fsdp
+from kvstore.bindings.torch.ddp import channel as channels
 from kvstore.bindings.torch.ddp.channel import Channel
 from kvstore.errors import NotSupportedError, ParameterError
 
@@ -132,7 +132,8 @@ def check_broadcast_in_bounded_exchanges():
     fully_shard(net, mesh=mesh)
     sizes, plain = [], Channel.all_to_all
     counting = lambda channel, sent, *rest: sizes.append(len(sent)) or plain(channel, sent, *rest)
-    with mock.patch.object(fsdp, "_BROADCAST_BYTES", 200), mock.patch.object(Channel, "all_to_all", counting):
+    small_pieces = mock.patch.multiple(channels, PIECE_BYTES=200, _SHORT_TEXT_BYTES=100)
+    with small_pieces, mock.patch.object(Channel, "all_to_all", counting):
         average_shards(net)
     assert max(sizes) <= 200 and torch.equal(net[0].weight.full_tensor(), model(0)[0].weight)
 

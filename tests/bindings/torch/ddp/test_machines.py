@@ -18,7 +18,7 @@ from kvstore.bindings.torch.ddp.layout import Layout  # noqa: E402
 from kvstore.bindings.torch.ddp.machine import Machine  # noqa: E402
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
-from kvstore.bindings.torch.machines import group_by_machine  # noqa: E402
+from kvstore.group.group import ranks_by_host  # noqa: E402
 from tests.bindings.torch.ddp.test_all_reduce import (  # noqa: E402
     AUTO,
     MODELS,
@@ -33,6 +33,10 @@ from tests.bindings.torch.ddp.test_all_reduce import (  # noqa: E402
 
 TWO_BIT = {"type": "2bit", "threshold": 1.0}
 STATE_2 = Path(__file__).with_name("state_v2.pt")
+
+
+def group_by_machine(names):
+    return ranks_by_host(dict(enumerate(names)))
 
 
 class Machines(Ranks):

@@ -13,6 +13,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch.checkpoint import gather  # noqa: E402
+from kvstore.bindings.torch.ddp import channel  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 
@@ -48,12 +49,13 @@ def main(folder):
 
     def slow_exchange(self, tag, messages, *rest):
         sizes.append(max(map(len, messages)))
-        if rank == 2 and sizes[-1] == gather.PIECE_BYTES:
+        if rank == 2 and sizes[-1] == channel.PIECE_BYTES:
             time.sleep(1.5 * TIMEOUT)  # the link
         return exchange(self, tag, messages, *rest)
 
     gathered(rank)  # connects
-    gather.PIECE_BYTES, Channel.exchange = 2000, slow_exchange
+    channel.PIECE_BYTES, Channel.exchange = 2000, slow_exchange
+    gather.STREAMS_ABOVE_BYTES = channel.PIECE_BYTES
     dist.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT), default_group)
     collectives = default_group._get_sequence_number_for_group()
     found = {"slow": gathered(rank), "pieces": len(sizes), "largest": max(sizes)}
@@ -62,7 +64,7 @@ def main(folder):
     found |= {"model": values(net), "collectives": default_group._get_sequence_number_for_group() - collectives}
     connect.FAR, connect.host_fingerprint, connect._DOUBTFUL_ROUND_TRIP = 0, lambda: str(rank), 0
     sizes.clear()
-    found |= {"far": gathered(rank), "pieces by gloo when far": sizes.count(gather.PIECE_BYTES)}
+    found |= {"far": gathered(rank), "pieces by gloo when far": sizes.count(channel.PIECE_BYTES)}
     Path(folder, f"{rank}.json").write_text(json.dumps(found))
     for _ in range(0 if rank else 2):
         os.wait()
@@ -82,7 +84,7 @@ def ranks(preloaded, tmp_path_factory):
 STATES = [[[rank, [*range(300 * rank + 1)]] for rank in range(3)], [], []]
 
 
-def test_a_transfer_outlasts_the_timeout_of_the_default_group(ranks):
+def test_a_transfer_may_take_longer_than_the_timeout_of_the_default_group(ranks):
     assert [found["slow"] for found in ranks] == STATES
     assert [found["collectives"] for found in ranks] == [0, 0, 0]
 

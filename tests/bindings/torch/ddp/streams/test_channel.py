@@ -164,7 +164,7 @@ def test_a_closed_channel_refuses_exchanges():
     ranks.channels[0].close()
     assert ranks.released[0].wait(60)
     with pytest.raises(PeerLostError, match="This rank has closed its streams"):
-        ranks.channels[0].all_gather([1])
+        ranks.channels[0].all_gather_numbers([1])
 
 
 def test_a_rank_stays_until_its_last_message_has_been_read():
@@ -173,7 +173,7 @@ def test_a_rank_stays_until_its_last_message_has_been_read():
     with theirs, theirs.makefile("rb") as incoming:
         own = channel.StreamChannel(0, {1: ours}, 60, 60, released.set)
         theirs.sendall(struct.pack("<QQi", 0, 4, 8))
-        assert own.all_gather([7]) == [[7], [8]]
+        assert own.all_gather_numbers([7]) == [[7], [8]]
         own.close()
         assert incoming.read() == struct.pack("<QQi", 0, 4, 7)
         assert not released.wait(0.1)

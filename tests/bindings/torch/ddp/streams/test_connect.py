@@ -50,7 +50,7 @@ class Network:
         monkeypatch.setattr(Channel, "round_trip", lambda _: self.round_trip)
 
     def kinds(self, count):
-        """Connect the ranks, check that each hears from all, and return the classes of their channels."""
+        """Connect the ranks, check that each receives from all, and return the classes of their channels."""
         store, done = torch.distributed.HashStore(), threading.Barrier(count)
 
         def run(rank):
@@ -59,7 +59,7 @@ class Network:
             options._devices, options._timeout = [gloo.create_device(hostname="127.0.0.1")], TIMEOUT
             backend = gloo(store, rank, count, options)
             channel = connect.fastest(Channel(backend), TIMEOUT)
-            assert channel.all_gather([10 * rank]) == [[10 * other] for other in range(count)]
+            assert channel.all_gather_numbers([10 * rank]) == [[10 * other] for other in range(count)]
             done.wait(60)
             channel.close()
             if isinstance(channel, StreamChannel):

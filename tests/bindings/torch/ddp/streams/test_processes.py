@@ -133,7 +133,7 @@ def check_fsdp(rank):
                 net, _ = sharded(rank, mesh, policy)
             assert identical(shard_gradients(rank, net), wanted), dtype
             assert added.call_count == late, (dtype, added.call_count)
-    with distant(), pytest.raises(MismatchError, match="have different shards"):
+    with distant(), pytest.raises(MismatchError, match="different names, dtypes or shapes in average_shards"):
         sharded(rank, mesh, policy, width=33 + 2 * (rank // 2))
 
 
