@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.compression.batched.transfers import copy_to_device, host_like, to_host
-from kvstore.distributed.hierarchy.all_reduce import Hierarchy
+from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy
 from kvstore.distributed.store import DistStore
 from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle

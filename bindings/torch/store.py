@@ -20,7 +20,7 @@ from kvstore.bindings.mxnet_like import KVStore as MXNetStore
 from kvstore.bindings.torch.parameters import as_stored, has_elements, refused
 from kvstore.bindings.torch.staging import all_reduce
 from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
-from kvstore.distributed.hierarchy.all_reduce import Hierarchy, find_hierarchy
+from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_hierarchy
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.launchers.process_group import node_name

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from kvstore.checkpoint.format import USER_STATE
 from kvstore.checkpoint.registry import Entry
+from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls, lending
@@ -35,6 +36,7 @@ from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
 from kvstore.group.group import Group
+from kvstore.group.identical_batches import FirstPushes
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.piggyback import is_piggyback_key
@@ -46,7 +48,6 @@ from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
-from kvstore.values.fingerprints import FirstPushes
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -57,6 +58,7 @@ from kvstore.values.keys import (
     pair_values,
     single_values,
 )
+from kvstore.values.machine_sum import MachineSum
 from kvstore.values.rows import check_compression, describe_value
 from kvstore.values.seeded import SeededTable
 
@@ -284,8 +286,11 @@ class DistStore(KVStore):
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
             on_device = any(destination.on_device for destination in destinations)
             pushes = list(zip(keys, prepared, strict=True))
-            dense = ((key.key, push.round, push.flat) for key, push in pushes if not key.template.row_sparse)
-            self._first_pushes.observe(dense)
+            self._first_pushes.observe(
+                (key.key, push.round, push.flat)
+                for (key, arrays), push in zip(gradients, prepared, strict=True)
+                if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
+            )
             handle = self._rounds.push(pushes, destinations, priority, (lambda: None) if on_device else finish)
         self._calls.leave_behind(handle, deferred)
         return self._deliveries.add(handle, finish) if on_device else handle
@@ -428,6 +433,41 @@ class DistStore(KVStore):
             self._closed = True
             self._calls.close(leave=not failed)
             self._keys.clear()
+
+    # --- for the sum within a machine (`hierarchy/`) ------------------------------------------------------------------
+
+    @property
+    def job_id(self) -> str:
+        return self._member.job
+
+    @property
+    def needs_all_workers(self) -> bool:
+        """Whether every round sums the pushes of all ranks: it is synchronous, and no worker can be lost or added."""
+        return self._sync and not self._member.min_workers
+
+    @property
+    def timeout(self) -> float:
+        """The seconds that a call may wait for other workers."""
+        return self._config.timeout
+
+    def deadline_of_wait(self, started: float) -> float:
+        """Return when a wait for other workers ends, in monotonic seconds. Progress in the job extends it."""
+        return max(started + self.timeout, self._calls._extended_until())
+
+    def compression_of(self, key: Key) -> Params | None:
+        """Return the codec settings of a key's pushes, or None if the store does not compress."""
+        policy = self._settings.compression
+        if policy is None:
+            return None
+        stored = self._keys[key]
+        return policy.params_for(key, stored.elements, stored.dtype)
+
+    def fingerprint_gradients(self, gradients: Mapping[Key, Any]) -> None:
+        """Show the check for identical batches this worker's own NumPy arrays, before it pushes a `MachineSum`."""
+        self._check_open()
+        with self._lock.take(alone=True):
+            pushes = ((key, self._keys[key].round + 1, array.reshape(-1)) for key, array in gradients.items())
+            self._first_pushes.observe(pushes)
 
     # --- shared ---------------------------------------------------------------------------------------------------
 

@@ -36,6 +36,7 @@ from kvstore.errors import (
 from kvstore.gossip.model import LARGEST, Call, Change, Values
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
+from kvstore.group.identical_batches import FirstPushes
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
 from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.report import Report
@@ -47,7 +48,6 @@ from kvstore.shared_types import Key
 from kvstore.store import Array, BaseStore, Keys, role_to_count
 from kvstore.values.arrays import Template, check_match, check_outs, describe, host_view, like, write_at, write_into
 from kvstore.values.dtypes import NDArray
-from kvstore.values.fingerprints import FirstPushes
 from kvstore.values.keys import known, mirrored, outs_in, pair_outs, single_values
 
 TRAIN = "train locally, then pushpull(keys, parameters, out=parameters) once per round"

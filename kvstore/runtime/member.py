@@ -140,7 +140,7 @@ class Member:
     def __post_init__(self) -> None:
         self.waiting_text = f"no response yet from the scheduler at {self.scheduler}: it has not started, or has exited"
         self.peer_wait = PeerWait(self.config)
-        self._fingerprints: list[dict[str, str]] = []
+        self._fingerprints: list[dict[str, list[float]]] = []
         self._events: list[Event] = []
         self._answered = False
         self._began = math.inf
@@ -246,11 +246,11 @@ class Member:
             fingerprints=self._take_fingerprints(), report=self.report(),
         )  # fmt: skip
 
-    def send_fingerprints(self, fingerprints: dict[str, str]) -> None:
+    def send_fingerprints(self, fingerprints: dict[str, list[float]]) -> None:
         """Let the next heartbeat carry those of this worker's first pushes. Any thread may call it."""
         self._fingerprints.append(fingerprints)
 
-    def _take_fingerprints(self) -> dict[str, str]:
+    def _take_fingerprints(self) -> dict[str, list[float]]:
         return self._fingerprints.pop() if self._fingerprints else {}
 
     def begin_training(self) -> list[Action]:

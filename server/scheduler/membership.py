@@ -33,6 +33,7 @@ from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
+from kvstore.group.identical_batches import IdenticalWorkers
 from kvstore.network import messages
 from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Gone, Leave, Message, Register
 from kvstore.runtime.member import others_may_come, silence_limit
@@ -40,7 +41,6 @@ from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
 from kvstore.server.scheduler.busy import busy_notice
 from kvstore.server.scheduler.collective import Answer, Collective
-from kvstore.server.scheduler.identical import IdenticalWorkers
 from kvstore.server.scheduler.process import Policy, Process, State
 from kvstore.shared_types import Failure, Frame, Role
 

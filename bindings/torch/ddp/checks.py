@@ -8,10 +8,18 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
 
 import torch
-from kvstore.bindings.torch.ddp.channel import BaseChannel
 from kvstore.bindings.torch.ddp.plan import Entry, Gradient
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
+from kvstore.group.group import Group
+from kvstore.group.identical_batches import (
+    Fingerprints,
+    as_fingerprint,
+    block_sums,
+    identical_batches_warning,
+    may_be_identical,
+    push_name,
+)
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
@@ -19,10 +27,7 @@ log = logging.getLogger("kvstore")
 Settings: TypeAlias = dict[str, dict[str, str]]
 """What must be the same on every rank: kind -> name -> value."""
 
-_BLOCKS = 64
-_TOLERANCE = 1e-4
-"""The relative distance up to which gradients count as the same: GPUs do not reproduce every bit."""
-_MOST_COMPARISONS = 16
+_MOST_EXCHANGES = 16
 
 
 def settings_of(
@@ -44,61 +49,46 @@ def settings_of(
     }
 
 
-class SameBatches:
-    """Warns if ranks read the same batches: then their gradients are the same in two steps, and change between them.
+class FingerprintExchange:
+    """All-gathers the fingerprints of a bucket until it is clear whether ranks train on the same batches.
 
-    The ranks compare the sums of some blocks of one bucket, in most jobs once. All come to the same decisions.
+    In most jobs that takes one all-gather. All ranks see the same fingerprints, so they all stop at the same one.
     """
 
     def __init__(self) -> None:
-        self._comparisons_left = _MOST_COMPARISONS
+        self._exchanges_left = _MOST_EXCHANGES
+        self._fingerprints: dict[int, Fingerprints] = {}
         self._watched: str | None = None
-        self._last: tuple[Sequence[Gradient], Tensor] | None = None
+        """A parameter of the bucket that is compared again in the next step. DDP may rebuild its buckets."""
 
     @property
-    def decided(self) -> bool:
-        return not self._comparisons_left
+    def is_done(self) -> bool:
+        return not self._exchanges_left
 
     def wants(self, gradients: Sequence[Gradient]) -> bool:
         """Whether the tensor with these gradients has to be compared."""
-        return not self.decided and self._watched in (None, *(gradient.name for gradient in gradients))
+        if self.is_done:
+            return False
+        return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
 
-    def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[Gradient]) -> None:
-        """Compare a tensor before it is summed. Blocks, and raises as `exchange`."""
-        own, length = torch.zeros(_BLOCKS), max(len(flat) // _BLOCKS, 1)
-        blocks = flat[: length * _BLOCKS].view(-1, length)
-        own[: len(blocks)] = blocks.sum(1).cpu()
-        sums = torch.tensor(channel.all_gather_numbers(own.view(torch.int32).tolist()), dtype=torch.int32).view(
-            torch.float32
-        )
-        if (pair := self._judge(sums.double(), len(blocks), gradients)) and channel.rank == 0:
-            log.warning(
-                "ranks %d and %d compute the same gradients, so they seem to read the same batches, and one of them "
-                "adds nothing to training. Give each rank its own data: use DistributedSampler, or seed the order of "
-                "batches with the rank",
-                *pair,
-            )
+    def compare(self, group: Group, flat: Tensor, gradients: Sequence[Gradient]) -> None:
+        """Compare a tensor before it is summed. Blocks, and raises as `BaseChannel.exchange`."""
+        self._exchanges_left -= 1
+        own = None
+        if len(flat):
+            own = as_fingerprint(block_sums(flat, torch).cpu().numpy())
+        gathered = group.all_gather(own, "the first gradients", list[float] | None)
+        found = {rank: fingerprint for rank, fingerprint in gathered.items() if fingerprint is not None}
+        if len(found) < min(2, group.size):
+            self._watched = None  # zeros or constants, so the next bucket is tried
+            return
 
-    def _judge(self, sums: Tensor, blocks: int, gradients: Sequence[Gradient]) -> tuple[int, int] | None:
-        """Return two ranks that read the same batches, once that is certain. Zeros and constants prove nothing."""
-        self._comparisons_left -= 1
-        telling = [rank for rank, row in enumerate(sums) if row.isfinite().all() and len(row.unique()) > blocks / 4 + 1]
-        if len(telling) < min(2, len(sums)):
-            self._watched = None
-            return None
-        pairs = [(one, other) for one in telling for other in _near(sums, one) if other > one]
-        if not pairs:
-            self._comparisons_left = 0
-            return None
-        last, self._last = self._last, (gradients, sums[pairs[0][0]])
+        bucket = zlib.crc32(repr(gradients).encode())
+        for rank, fingerprint in found.items():
+            self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
-        if last is None or last[0] != gradients or 1 in _near(torch.stack([last[1], self._last[1]]), 0):
-            return None
-        self._comparisons_left = 0
-        return pairs[0]
-
-
-def _near(rows: Tensor, one: int) -> list[int]:
-    """Return the numbers of the rows that are the same as this one."""
-    near = (rows - rows[one]).norm(dim=1) <= _TOLERANCE * rows[one].norm()
-    return [row for row, found in enumerate(near.tolist()) if found]
+        warning = identical_batches_warning(self._fingerprints)
+        if warning and group.rank == 0:
+            log.warning("%s", warning)
+        if warning or not may_be_identical(self._fingerprints):
+            self._exchanges_left = 0

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
-from kvstore.bindings.torch.ddp.checks import SameBatches, Settings, settings_of
+from kvstore.bindings.torch.ddp.checks import FingerprintExchange, Settings, settings_of
 from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
 from kvstore.bindings.torch.ddp.host import HostCoder
 from kvstore.bindings.torch.ddp.layout import Layout
@@ -86,12 +86,12 @@ class Reducer:
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
-        self._same_batches = SameBatches()
+        self._fingerprints = FingerprintExchange()
         self._segment = 0
         self._share_bytes = 0
         self._wait_seconds = 0.0
         self._warm = False
-        self._agreed = False
+        self._settings_checked = False
         self._all_on_devices = False
         self._failure: KVStoreError | None = None
         if machine is not None:
@@ -144,19 +144,23 @@ class Reducer:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state, on every rank. Raises CheckpointError, and changes nothing, if it does not fit."""
         entries, self._memory = Saved.parse(state, self._params.type).restore(self._rank, self._layout)
-        self._plan, self._agreed = Plan(self._params, self._plan.machines, entries, self._layout.rails), False
+        self._plan = Plan(self._params, self._plan.machines, entries, self._layout.rails)
+        self._settings_checked = False
 
     def _begin(self, flat: Tensor, gradients: Sequence[Gradient]) -> Steps[None]:
         """Do the caller's part of `submit`, and return that of the background thread."""
         uncut = any(map(self._plan.is_uncut, gradients))
-        settings = None if self._agreed else settings_of(self._params, self._exempt, gradients, self._plan.entries)
-        pieces, self._agreed = self._plan.next_round(gradients), True
+        settings = None
+        if not self._settings_checked:
+            settings = settings_of(self._params, self._exempt, gradients, self._plan.entries)
+        pieces = self._plan.next_round(gradients)
+        self._settings_checked = True
         own = [piece for piece in pieces if piece.rail == self._rail]
         self._share_bytes += sum(piece.n for piece in own) * flat.element_size()
         if self._machine is None:
-            if settings or not self._same_batches.decided:  # earlier comparisons may still change what it `wants`
+            if settings or not self._fingerprints.is_done:  # earlier comparisons may still change what it `wants`
                 self._start(self._compare(flat, gradients, settings), flat.device)
-        elif settings or self._same_batches.wants(gradients):
+        elif settings or self._fingerprints.wants(gradients):
             # A mismatch would garble the reduce-scatter, or abort the process.
             self._start(self._compare(flat, gradients, settings), flat.device).result()
         if uncut:
@@ -238,8 +242,8 @@ class Reducer:
             on_devices, sizes = zip(*channel.all_gather_numbers([encodes_on_device(flat), segment]), strict=True)
             # The two coders frame their messages differently, so all ranks use the host's if one has to.
             self._all_on_devices, self._segment = all(on_devices), max(sizes)
-        if self._same_batches.wants(gradients):
-            self._same_batches.compare(channel, flat, gradients)
+        if self._fingerprints.wants(gradients):
+            self._fingerprints.compare(channel, flat, gradients)
         yield None
 
     def _average_rows(self, name: str, gradient: Tensor) -> Steps[Tensor]:

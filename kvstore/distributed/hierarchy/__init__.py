@@ -2,7 +2,6 @@
 
 | file | job |
 |---|---|
-| `all_reduce` | gives each key an owner on the machine, which sums, pushes, pulls and passes the result on |
-| `peers` | finds the other workers of the machine, and carries arrays between them |
-| `identical` | notices workers that compute the same gradients |
+| `sum_within_machine` | gives each key an owner on the machine, which sums, pushes, pulls and passes the result on |
+| `peers` | connects to the other workers of the machine, and carries arrays between them |
 """

@@ -1,8 +1,8 @@
 """Connects the workers of one machine by Unix sockets, and carries arrays between them.
 
-Each worker listens on a name in Linux's abstract namespace, made of the job, the machine and its rank. It then dials
-the names of all other ranks. Those that answer are on its machine, so nothing has to be gathered. Only processes of
-the same user are accepted.
+Each worker listens on a name in Linux's abstract namespace, made of the job and its rank. It then dials the ranks that
+`Group.find_hosts` places on its machine. Containers may share a machine's name but not that namespace, so a rank that
+does not answer counts as one of another machine. Only processes of the same user are accepted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import socket
 import struct
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from queue import SimpleQueue
 from typing import NamedTuple
 
@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 
 from kvstore.errors import JoinError, KVStoreError
+from kvstore.group.group import Group
 from kvstore.shared_types import Failure, Key
 from kvstore.values.dtypes import NDArray, as_bytes_view
 
@@ -143,26 +144,31 @@ class Peers:
             self.notify()
 
 
-def connect(name: str, rank: int, num_workers: int, barrier: Callable[[], None], timeout: float) -> Peers | None:
-    """Connect the workers that pass the same `name` on this host. Return None if that is this one alone, or all.
+def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | None:
+    """Connect the workers of the job that pass the same `machine`. Return None if that is this one alone, or all.
 
-    Every worker of the job calls it. Raises as `barrier`, and JoinError if a peer does not connect in time.
+    Every worker calls it. Raises as `Group.find_hosts`, and JoinError if a peer does not connect in time.
     """
+    rank = group.rank
     if not hasattr(socket, "SO_PEERCRED"):  # abstract names, too, exist only on Linux
-        barrier()
+        group.find_hosts(machine)  # the other workers wait for this call
         return None
-    prefix = f"\0gradkv-{hashlib.sha256(name.encode()).hexdigest()[:32]}-"
+    prefix = f"\0gradkv-{hashlib.sha256(job.encode()).hexdigest()[:32]}-"
     with socket.socket(socket.AF_UNIX) as listener, contextlib.ExitStack() as unless_used:
         listener.settimeout(timeout)
         try:
             listener.bind(f"{prefix}{rank}")
-            listener.listen(num_workers)
-            barrier()
-            outgoing = {
-                peer: unless_used.enter_context(connection)
-                for peer in range(num_workers)
-                if peer != rank and (connection := _dial(f"{prefix}{peer}", rank, timeout)) is not None
-            }
+            listener.listen(group.size)
+            # This waits for all workers, so they all listen before one dials.
+            hosts = group.find_hosts(machine)
+            local_ranks = next(ranks for ranks in hosts if rank in ranks)
+            outgoing: dict[int, socket.socket] = {}
+            for peer in local_ranks:
+                if peer == rank:
+                    continue
+                dialed = _dial(f"{prefix}{peer}", rank, timeout)
+                if dialed is not None:
+                    outgoing[peer] = unless_used.enter_context(dialed)
             incoming: dict[int, socket.socket] = {}
             while outgoing.keys() - incoming.keys():
                 connection = unless_used.enter_context(listener.accept()[0])
@@ -175,9 +181,10 @@ def connect(name: str, rank: int, num_workers: int, barrier: Callable[[], None],
         except OSError as error:
             raise JoinError(
                 f"rank {rank} cannot connect to the other workers of its machine: {error}. With hierarchical=False, "
-                "each worker exchanges its own gradients with the servers", rank=rank,
-            ) from error  # fmt: skip
-        if len(outgoing) in (0, num_workers - 1):
+                "each worker exchanges its own gradients with the servers",
+                rank=rank,
+            ) from error
+        if len(outgoing) in (0, group.size - 1):
             return None
         unless_used.pop_all()
     return Peers(rank, outgoing, incoming)

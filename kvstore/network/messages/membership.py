@@ -121,12 +121,12 @@ class Activity(StrEnum):
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
     `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only.
-    `fingerprints`: of its first pushes, sent once; see `values/fingerprints.py`."""
+    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`."""
 
     trains: bool = False
     holds_model: bool = False
     activity: Activity = Activity.BUSY
-    fingerprints: dict[str, str] = {}
+    fingerprints: dict[str, list[float]] = {}
     report: Report | None = None
 
 
@@ -150,7 +150,7 @@ class Leave(Tagged, frozen=True, kw_only=True, tag="leave"):
     """This process closes in good order; answered by `Ack`."""
 
     sequence: Count
-    fingerprints: dict[str, str] = {}
+    fingerprints: dict[str, list[float]] = {}
     report: Report | None = None
 
 

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-A, B = {"w@1": "a", "b@1": "x"}, {"w@1": "b", "b@1": "x"}
+WEIGHT, BIAS = {"w@1": [0.1], "w@2": [0.2]}, {"b@1": [0.3], "b@2": [0.4]}
+A, B = WEIGHT | BIAS, {"w@1": [0.5], "w@2": [0.6]} | BIAS
 
 
 @pytest.mark.parametrize(
@@ -14,8 +15,8 @@ A, B = {"w@1": "a", "b@1": "x"}, {"w@1": "b", "b@1": "x"}
     [
         ([A, A, A, A], ["workers 0, 1, 2, 3"]),
         ([A, B, A, B], ["workers 0, 2; workers 1, 3"]),
-        ([A, {"w@1": "a"}, {}, B], ["workers 0, 1"]),
-        ([A, B, {"w@2": "a"}, {}], []),
+        ([A, WEIGHT, {}, B], ["workers 0, 1"]),
+        ([A, B, {"w@3": [0.1], "w@4": [0.2]}, {}], []),
     ],
 )
 def test_identical_workers_are_named_once(make_cluster, caplog, fingerprints, expected):

@@ -314,7 +314,7 @@ def test_ranks_that_read_the_same_batches_are_warned_once(gradients, warns, capl
     for step in range(5):
         ranks.mean(gradients(step))
     found = [text for text in caplog.messages if "DistributedSampler" in text]
-    assert [text.startswith("ranks 0 and 2 compute the same gradients") for text in found] == [True] * warns
+    assert [text.startswith("workers 0, 2 sent identical updates") for text in found] == [True] * warns
 
 
 def test_memory_is_flat_without_the_garbage_collector():

@@ -183,7 +183,7 @@ def test_the_same_batches_within_a_machine_are_noticed(caplog):
     for step in range(3):
         tensors = drawn(3, seed=step)
         machines.mean([*tensors, tensors[2]])
-    assert sum("ranks 2 and 3 compute the same gradients" in text for text in caplog.messages) == 1
+    assert sum("workers 2, 3 sent identical updates" in text for text in caplog.messages) == 1
 
 
 @pytest.mark.parametrize("streams", [False, True])

@@ -1,5 +1,6 @@
 """Workers of one machine sum their gradients first. Ranks are threads here, and a letter names the machine of each."""
 
+import re
 import threading
 from functools import partial
 
@@ -8,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.distributed.hierarchy import peers
 from kvstore.errors import KVStoreError, NonFiniteError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.values.machine_sum import MachineSum
 from tests.kvstore.conftest import wait_for_snapshot
@@ -255,18 +257,37 @@ def test_servers_abort_a_round_that_lacks_a_gradient(make_job):
     assert (first, second, nothing, total.tolist()) == (1, 1, None, [1] * 4)
 
 
-@pytest.mark.parametrize("identical", [False, True])
-def test_identical_workers_of_one_machine_are_warned_of(on_machines, caplog, identical):
+@pytest.mark.parametrize(("seeds", "named"), [((0, 1, 2), []), ((0, 0, 1), ["0, 1"]), ((0, 1, 1), ["1, 2"])])
+def test_identical_workers_are_warned_of_within_and_between_machines(on_machines, caplog, seeds, named):
     def train(store):
         run = Run(store)
         for step in range(3):
             run.optimizer.zero_grad()
-            data = gradients(store.rank // 2 if identical else store.rank, step)
+            data = gradients(seeds[store.rank], step)
             (run.weights[2].sum() + (run.weights[0] * data[0]).sum()).backward()  # one gradient is always the same
             run.optimizer.step()
+        store.close()
 
     on_machines("aab", train)
-    assert caplog.text.count("ranks [0, 1] computed identical gradients") == identical
+    assert re.findall(r"workers (.*) sent identical updates", caplog.text) == named
+
+
+@pytest.mark.parametrize("machines", ["aaab", "aaaa"])
+def test_containers_that_share_a_name_but_no_sockets_count_as_machines(on_machines, monkeypatch, machines):
+    containers, dial = "xxyz", peers._dial
+
+    def dial_within_container(address, rank, timeout):
+        if containers[int(address.rpartition("-")[2])] != containers[rank]:
+            address += " in another namespace"
+        return dial(address, rank, timeout)
+
+    def train(store):
+        return Run(store).train(range(3)), moved(store, "sent_bytes")
+
+    monkeypatch.setattr(peers, "_dial", dial_within_container)
+    weights, sent = zip(*on_machines(machines, train), strict=True)
+    torch.testing.assert_close(the_same(weights), expected(4, range(3)))
+    assert sent[0] + sent[1] == sent[2] == sent[3] == 3 * 4 * ELEMENTS
 
 
 def on_two_machines_until_rank_1_is_killed():

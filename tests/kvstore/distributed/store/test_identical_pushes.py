@@ -1,4 +1,4 @@
-"""A store tells the scheduler of its first pushes, unless they are meant to be identical."""
+"""A store sends the scheduler fingerprints of its first pushes, unless they are meant to be identical."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Sums gradients within a machine, so that each key crosses the link to the servers once per machine.
 
+This serves `DistributedOptimizer`, `Trainer` and `comm_hook`, which need no process group. `codec_hook` has one, and
+sums on the device (`bindings/torch/ddp/machine.py`).
+
 Each key has one owner on each machine. Say that ranks 0 and 1 share a machine, and that rank 0 owns key 'w':
 
     rank 1                          rank 0                                    servers
@@ -24,14 +27,12 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from datetime import timedelta
-from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from kvstore.compression.conversions import saturated
 from kvstore.compression.registry import codec_class
-from kvstore.distributed.hierarchy.identical import IdenticalGradients
 from kvstore.distributed.hierarchy.peers import Peers, connect
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError
@@ -58,12 +59,12 @@ def find_hierarchy(store: DistStore, machine: str) -> Hierarchy | None:
     Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
     machine, has no rounds, or continues without lost workers.
     """
-    member = store._member
-    if store.num_workers < 3 or member.min_workers or not store.type.endswith("_sync"):
+    if store.num_workers < 3 or not store.needs_all_workers:
         return None
-    barrier = partial(store.agree, "finding the workers of each machine", "")
-    peers = connect(f"{member.job} {machine}", store.rank, store.num_workers, barrier, store._config.timeout)
-    return None if peers is None else Hierarchy(store, peers)
+    peers = connect(store.group, store.job_id, machine, store.timeout)
+    if peers is None:
+        return None
+    return Hierarchy(store, peers)
 
 
 class Hierarchy:
@@ -77,7 +78,6 @@ class Hierarchy:
         self._owners: dict[Key, int] = {}
         self._owned_elements = dict.fromkeys(peers.ranks, 0)
         self._rounds: Counter[Key] = Counter()
-        self._identical = IdenticalGradients(store.rank)
         self._lock = threading.RLock()
         self._running: list[Reduction] = []
 
@@ -90,11 +90,10 @@ class Hierarchy:
 
     def covers(self, key: Key) -> bool:
         """Whether a key has an owner. Not under a codec such as ef21, whose state on the servers is for each worker."""
-        policy = self._store._settings.compression
-        if key not in self._owners or policy is None:
-            return key in self._owners
-        stored = self._store._keys[key]
-        return not codec_class(policy.params_for(key, stored.elements, stored.dtype).type).accumulates
+        if key not in self._owners:
+            return False
+        params = self._store.compression_of(key)
+        return params is None or not codec_class(params.type).accumulates
 
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
         """Like `pushpull_async`. Values of keys that it `covers`, and all outs, must be in host memory."""
@@ -106,7 +105,7 @@ class Hierarchy:
         return reduction
 
     def leave_out(self, keys: Iterable[Key]) -> None:
-        """Tell the owners not to wait for this worker, which has aborted the next round of these keys."""
+        """End the owners' wait for this worker, which has aborted the next round of these keys."""
         with self._lock:
             for key in filter(self.covers, keys):
                 self._rounds[key] += 1
@@ -133,7 +132,7 @@ class Hierarchy:
                 if reduction.done() or now >= end:
                     return
                 since = max(started, reduction.awaited_since)
-                if reduction.awaited and now > max(since + store._config.timeout, store._calls._extended_until()):
+                if reduction.awaited and now > store.deadline_of_wait(since):
                     self.cancel(reduction, self._timed_out(reduction.awaited, now - since))
                     return
                 with interruptible():
@@ -169,6 +168,7 @@ class Hierarchy:
             return part
 
         arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
+        self._store.fingerprint_gradients(arrays)
         self._rounds.update(arrays.keys())
         rounds = {key: self._rounds[key] for key in arrays}
         owned = {key: array for key, array in arrays.items() if self._owners[key] == self._rank}
@@ -215,21 +215,26 @@ class Hierarchy:
         sums = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
         totals |= {key: total for key, total in sums.items() if total is not None}
         if incomplete := {key: value for key, value in empty.items() if key not in totals}:
-            start(incomplete, None)  # a peer has aborted the round or exited, and the servers tell all ranks which
+            start(incomplete, None)  # a peer has aborted the round or exited, and the servers report which
         if not totals:
             return
         passed_on = threading.Event()
 
         def pass_on(handle: Handle) -> None:
-            failure = None if (error := _error_of(handle)) is None else Failure.of(error)
+            error = _error_of(handle)
             for key, total in totals.items():
                 for peer in self._others:
-                    self._peers.send(peer, key, rounds[key], None if failure else total, failure)
+                    if error is None:
+                        self._peers.send(peer, key, rounds[key], total)
+                    else:
+                        self._peers.send(peer, key, rounds[key], None, Failure.of(error))
             passed_on.set()
             self._peers.notify()
 
-        encodes, workers = self._store._settings.compression is not None, len(self._peers.ranks)
-        pushed = {key: MachineSum(place(key, total) if encodes else total, workers) for key, total in totals.items()}
+        pushed = {key: MachineSum(total, len(self._peers.ranks)) for key, total in totals.items()}
+        for key, total in totals.items():
+            if self._store.compression_of(key) is not None:
+                pushed[key].array = place(key, total)
         start(pushed, [*totals.values()]).add_done_callback(pass_on)
         del pushed
         while not passed_on.is_set():
@@ -247,10 +252,6 @@ class Hierarchy:
                 gradients[peer] = data.view(own.dtype)
         if len(gradients) < len(self._peers.ranks):
             return None
-        if round == 1:
-            self._identical.compare(gradients)
-        else:
-            self._identical.conclude()
         with np.errstate(all="ignore"):  # infinity and NaN are the store's to judge
             total = sum_in_order([gradients[rank] for rank in self._peers.ranks], own.dtype)
             result: NDArray = total.astype(own.dtype, copy=False).reshape(own.shape)

@@ -1,4 +1,4 @@
-"""Which pushes get fingerprints, and what they cost on a device."""
+"""Which pushes get fingerprints, what they cost on a device, and which workers count as identical."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from kvstore.compression.copies import LazyDifference
+from kvstore.group.identical_batches import ATTEMPTS, KEYS, FirstPushes, identical_batches_warning
 from kvstore.values.dtypes import DTYPES
-from kvstore.values.fingerprints import ATTEMPTS, KEYS, FirstPushes
 from tests.simulator.pretend_support import skip_without_pretend_device
 
 NOISE = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
@@ -28,9 +28,9 @@ def published(*rounds):
 )
 def test_fingerprints_differ_if_any_element_does(form):
     other = NOISE.copy()
-    other[1] += 100  # not in the sample
+    other[1] += 100
     first, same, different = (published(*[form(x)] * 5) for x in (NOISE, NOISE.copy(), other))
-    assert first == same != different and [list(found) for found in first] == [["'w'@1"]]
+    assert first == same != different and [list(found) for found in first] == [["'w'@1", "'w'@2"]]
 
 
 @pytest.mark.parametrize(
@@ -42,22 +42,52 @@ def test_constants_and_counters_get_none(flat):
 
 def test_zeros_of_a_warm_up_are_skipped_for_a_few_rounds():
     zeros = np.zeros_like(NOISE)
-    assert [list(found) for found in published(zeros, NOISE, NOISE)] == [["'w'@2"]]
-    assert published(*[zeros] * ATTEMPTS, NOISE, NOISE) == []
+    assert [list(found) for found in published(zeros, NOISE, NOISE, NOISE)] == [["'w'@3", "'w'@4"]]
+    assert published(*[zeros, zeros] * ATTEMPTS, NOISE, NOISE) == []
 
 
-def test_a_model_of_many_keys_is_published_in_its_first_round_unless_stopped():
+def test_a_model_of_many_keys_is_published_in_its_second_round_unless_stopped():
     found = []
     watch, stopped = FirstPushes(found.append), FirstPushes(found.append)
     stopped.stop()
     for each in (watch, stopped):
-        each.observe((key, 1, NOISE) for key in range(3 * KEYS))
-    assert [len(fingerprints) for fingerprints in found] == [KEYS]
+        each.observe((key, number, NOISE) for number in (1, 2) for key in range(3 * KEYS))
+    assert [len(fingerprints) for fingerprints in found] == [2 * KEYS]
+
+
+def test_a_key_that_is_pushed_once_is_not_waited_for():
+    found = []
+    FirstPushes(found.append).observe([("once", 1, NOISE), *(("w", number, NOISE) for number in range(1, 9))])
+    assert [list(fingerprints) for fingerprints in found] == [["'once'@1", "'w'@1", "'w'@2"]]
+
+
+A, B, C, D = NOISE.reshape(4, -1)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "warns"),
+    [
+        pytest.param([A, B], [A, B], True, id="same batches"),
+        pytest.param([A, B], [A + 1e-6 * C, B + 1e-6 * D], True, id="rounding of a GPU"),
+        pytest.param([A, B], [C, D], False, id="own batches"),
+        pytest.param([A, B], [A, C], False, id="one dummy batch"),
+        pytest.param([A, A], [A, A], False, id="constant in time"),
+        pytest.param([A, A + 1e-5 * B], [A, A + 1e-5 * B], True, id="weights after the same small step"),
+        pytest.param([A, A + 1e-5 * B], [A, A + 1e-5 * C], False, id="weights after different small steps"),
+    ],
+)
+def test_which_workers_are_identical(one, other, warns):
+    warning = identical_batches_warning({0: published(*one)[0], 3: published(*other)[0]})
+    assert warning.startswith("workers 0, 3 sent identical updates") == warns
+
+
+def test_fingerprints_of_different_lengths_do_not_match():
+    assert identical_batches_warning({0: {"w@1": [0.5], "w@2": [1.5]}, 1: {"w@1": [0.5], "w@2": []}}) == ""
 
 
 ON_DEVICE = """
 import torch
-from kvstore.values.fingerprints import FirstPushes
+from kvstore.group.identical_batches import FirstPushes
 from tests.simulator import pretend
 
 device, found = pretend.install(), []
@@ -68,7 +98,7 @@ with pretend.like_mps(), pretend.counting() as counts:
     for number in range(1, 9):
         for key, tensor in enumerate(tensors):
             watch.observe([(key, number, tensor)])
-assert [list(fingerprints) for fingerprints in found] == [["1@1", "2@1"]], found
+assert [list(fingerprints) for fingerprints in found] == [["1@1", "1@2", "2@1", "2@2"]], found
 assert counts.syncs == 1 and counts.bytes_to_host < 10_000, counts
 """
 
@@ -80,7 +110,7 @@ def test_the_host_waits_for_a_device_once(preloaded, tmp_path, pytestconfig):
     assert done.returncode == 0, done.stderr
 
 
-def test_a_pseudo_gradient_is_sampled_whatever_its_shape():
+def test_a_pseudo_gradient_gets_a_fingerprint_whatever_its_shape():
     def of_shape(values, shape):
         return published(*[LazyDifference(values.reshape(shape), np.zeros(shape, np.float32))] * 2)
 
