@@ -14,10 +14,11 @@ from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
 from kvstore.bindings.torch.parameters import Parameters, refused
-from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
-from kvstore.bindings.torch.store import FLAGS, BindingKeys, skips_step
+from kvstore.bindings.torch.store import BindingKeys, skips_step
+from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
+from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle, without_frames
 from kvstore.runtime.interrupts import held
 from kvstore.store import KVStore
@@ -61,11 +62,11 @@ class GradientExchange:
     A step begins with the first gradient after `restart`. A parameter's gradient is ready when the step's last
     backward pass has added to it. It is then sent at once (small ones in batches), with priority for the front
     layers. At its end, that pass sends the rest and waits for all means, as under DDP. If there was no such pass,
-    `finish` does. The step's `FLAGS` are sent last: which parameters this rank has used, and those of `Replicas`.
+    `finish` does. The step's flags are sent last: which parameters this rank has used, and those of `WeightSync`.
     Before that no other worker can complete the step, so this one can still abandon it, after Ctrl-C for example.
 
     Autograd calls `_accumulated` in one thread per device. `_lock` guards all mutable state. A hook releases it before
-    its gradients are encoded, so that the threads of other devices can go on meanwhile.
+    its gradients are encoded, so that the threads of other devices can continue meanwhile.
 
     `held` defers Ctrl-C except during waits. So an interrupted `finish` can be called again, and gets the same means.
     """
@@ -75,7 +76,7 @@ class GradientExchange:
         parameters: Parameters,
         keys: BindingKeys,
         sparse: SparseGradients,
-        replicas: Replicas,
+        weight_sync: WeightSync,
         timing: Timing,
         scaler: Any,
     ) -> None:
@@ -83,7 +84,7 @@ class GradientExchange:
         self._parameters = parameters
         self._keys = keys
         self._sparse = sparse
-        self._replicas = replicas
+        self._weight_sync = weight_sync
         self._timing = timing
         self._graph_task = -1
         """The backward pass at whose end `_backward_ended` is queued."""
@@ -102,9 +103,11 @@ class GradientExchange:
         self._priority = {name: -place for place, name in enumerate(parameters.tensors)}
         on_devices = sum(tensor.numel() for tensor in parameters.tensors.values() if not tensor.is_cpu)
         self._fused = max(FUSED, on_devices // DEVICE_CALLS)
+        self._flags: Piggyback | None = None
+        self._flags_handle: Handle | None = None
+        """The exchange that has this step's flags."""
         if keys.store.num_workers > 1:
-            keys.define_flags(Replicas.FLAGS + len(parameters.tensors))
-            self._priority[FLAGS] = 0
+            self._flags = keys.define_flags(WeightSync.NUM_FLAGS + len(parameters.tensors))
         accumulated = WeakMethod(self._accumulated)  # the parameters may outlive this exchange
         self._hooks: dict[str, Any] = {}
         for name, tensor in parameters.tensors.items():
@@ -114,14 +117,19 @@ class GradientExchange:
             self._hooks[name] = _HOOKS[tensor] = hook
 
     @property
-    def under_way(self) -> bool:
+    def in_flight(self) -> bool:
         """Whether gradients are being replaced right now: nobody may read or write them."""
         return self._begun and not self._finished
 
     @property
     def complete(self) -> bool:
-        """Whether the store has all gradients of a step that is under way, so that the other workers can make it."""
-        return self.under_way and not self._keys.failed and not self._unsent()
+        """Whether the store has all gradients of a step that is in flight, so that the other workers can make it."""
+        return self.in_flight and not self._keys.failed and not self._unsent()
+
+    @property
+    def has_means(self) -> bool:
+        """Whether this step's exchange is finished, and the program has assigned no further gradients since."""
+        return self._finished and all(self._parameters.tensors[name].grad is None for name in self._unused)
 
     def finish(self) -> None:
         """Wait until all gradients are means. Those of parameters that no rank has used are None.
@@ -133,9 +141,9 @@ class GradientExchange:
                 gradient was changed on its way.
         """
         with held(), self._lock:
+            if self.has_means:
+                return
             if self._finished:
-                if all(self._parameters.tensors[name].grad is None for name in self._unused):
-                    return
                 self._forget()  # the program has assigned further gradients since backward
             self._send_rest()
             if errors := self._wait():
@@ -151,19 +159,25 @@ class GradientExchange:
         A step that was begun but not finished is aborted on all ranks, so that their models stay identical.
         """
         with held(), self._lock:
-            if self.under_way and not self._keys.failed:  # the other ranks wait for it
-                self._ready.clear()
-                if unsent := self._unsent():
-                    handle = self._keys.leave_out(unsent, "computed gradients, but did not call step")
-                    self._sent.update({name: (torch.empty(0), handle) for name in unsent})
-                errors, flags = self._wait(), self._sent.get(FLAGS)
-                self._forget()
-                for error in errors:
-                    if not skips_step(error):
-                        raise _explained(error)
-                if flags is not None and not errors:  # the other ranks have completed this exchange
-                    self._replicas.receive(flags[0].tolist())
+            if self.in_flight and not self._keys.failed:  # the other ranks wait for it
+                self._abandon()
             self._forget()
+
+    def _abandon(self) -> None:
+        """Abort the step on all ranks, unless the others already have all that they need to complete it."""
+        self._ready.clear()
+        unsent = self._unsent()
+        if unsent:
+            handle = self._keys.leave_out(unsent, "computed gradients, but did not call step", self._unsent_flags())
+            self._sent.update({name: (torch.empty(0), handle) for name in unsent})
+        errors = self._wait()
+        self._forget()
+        for error in errors:
+            if not skips_step(error):
+                raise _explained(error)
+        if self._flags is not None and not errors:  # the other ranks have completed this exchange
+            self._flags.after_round()
+            self._weight_sync.receive(self._flags.result.tolist())
 
     def _send_rest(self) -> None:
         """Send what was not sent, zeros where there is no gradient, and the flags."""
@@ -175,17 +189,19 @@ class GradientExchange:
         for name in self._parameters.tensors:
             if name not in self._sent and name not in self._ready:
                 self._make_ready(name)
-        if FLAGS in self._priority and FLAGS not in self._sent:
+        flags = self._unsent_flags()
+        if flags is not None:
             used = [name not in self._unused for name in self._parameters.tensors]
-            self._ready[FLAGS] = torch.tensor([*self._replicas.flags(), *used], device="cpu")
-        self._send(self._take())
+            flags.own[:] = [*self._weight_sync.flags(), *used]
+        self._send(self._take(), flags)
 
     def _conclude(self) -> None:
         """Turn the sums, which have all arrived, into the parameters' gradients."""
         store, tensors = self._keys.store, self._parameters.tensors
-        flags = self._sent[FLAGS][0].tolist() if FLAGS in self._sent else None
-        if flags is not None:
-            self._unused = {name for name, used in zip(tensors, flags[Replicas.FLAGS :], strict=True) if not used}
+        if self._flags is not None:
+            self._flags.after_round()
+            used_by_any_rank = self._flags.result[WeightSync.NUM_FLAGS :]
+            self._unused = {name for name, used in zip(tensors, used_by_any_rank, strict=True) if not used}
         self._finished = True
         factor = self._scale if store.average else self._scale / store.num_workers
         for name, tensor in tensors.items():
@@ -196,15 +212,24 @@ class GradientExchange:
                 scale(gradient, factor)
             tensor.grad = None if name in self._unused else gradient  # the module's zero_grad may have taken it away
         self._parameters.release_frozen()
-        if flags is not None:
-            self._replicas.receive(flags)
+        if self._flags is not None:
+            self._weight_sync.receive(self._flags.result.tolist())
 
     def _unsent(self) -> list[str]:
-        return [name for name in self._priority if self._sent.get(name, (None, None))[1] is None]
+        """Return the gradients that the store does not have. There is one as long as the flags are unsent."""
+        sent = {name for name, (_, handle) in self._sent.items() if handle is not None}
+        return [name for name in self._parameters.tensors if name not in sent]
+
+    def _unsent_flags(self) -> Piggyback | None:
+        if self._flags_handle is not None:
+            return None
+        return self._flags
 
     def _wait(self) -> list[Exception]:
         """Return the errors of all exchanges, once no gradient is written any more."""
         handles = dict.fromkeys(handle for _, handle in self._sent.values() if handle is not None)
+        if self._flags_handle is not None:
+            handles[self._flags_handle] = None
         self._versions.clear()  # from here on the store writes the gradients, and then the user may
         errors = [error for handle in handles if (error := _error_of(handle)) is not None]
         self._awaited = True
@@ -215,6 +240,7 @@ class GradientExchange:
         self._sent.clear()
         self._versions.clear()
         self._unused.clear()
+        self._flags_handle = None
         self._begun = self._awaited = self._finished = False
 
     def _check_hooks(self) -> None:
@@ -259,7 +285,7 @@ class GradientExchange:
                     self._note_versions({name: self._parameters.tensors[name].grad})
                 return
             self._make_ready(name)
-            last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)  # `FLAGS` will join these
+            last = len(self._sent) + len(self._ready) == len(self._parameters.tensors)  # the flags will join these
             enough = sum(gradient.numel() for gradient in self._ready.values()) >= self._fused
             gradients = self._take() if enough and not last else {}
         self._send(gradients)
@@ -291,7 +317,7 @@ class GradientExchange:
         """Whether the module's `zero_grad` has dropped all gradients that were ready: their step was given up."""
         tensors = self._parameters.tensors
         ready = chain(((name, gradient) for name, (gradient, _) in self._sent.items()), self._ready.items())
-        return self._begun and all(_replaced(old, tensors[name].grad) for name, old in ready if name != FLAGS)
+        return self._begun and all(_replaced(old, tensors[name].grad) for name, old in ready)
 
     def _is_final(self, name: str) -> bool:
         """Whether a gradient can be sent now. In the step's last pass, also queue `_backward_ended`."""
@@ -320,22 +346,26 @@ class GradientExchange:
         self._sent.update({name: (gradient, None) for name, gradient in gradients.items()})
         return gradients
 
-    def _send(self, gradients: dict[str, Tensor]) -> None:
+    def _send(self, gradients: dict[str, Tensor], flags: Piggyback | None = None) -> None:
         """Give what `_take` returned to the store. Errors are left to `finish`, so all ranks raise at one place."""
         if not gradients:
             return
         tables = self._parameters.sparse
         dense = {name: gradient for name, gradient in gradients.items() if name not in tables}
         with held():  # Ctrl-C may end a wait in the store, but must not come between sending and updating `_sent`
-            if dense:
-                self._start(dense, self._keys.exchange_async)
+            if flags is not None:
+                # No rank can conclude the step without the flags, so they have the highest priority.
+                self._flags_handle = self._start(dense, partial(self._keys.exchange_async, flags=flags), priority=0)
+            elif dense:
+                self._start(dense, self._keys.exchange_async, max(self._priority[name] for name in dense))
             for name, gradient in gradients.items():
                 if name in tables:
-                    self._start({name: gradient}, partial(self._keys.exchange_rows_async, sparse=tables))
+                    exchange = partial(self._keys.exchange_rows_async, sparse=tables)
+                    self._start({name: gradient}, exchange, self._priority[name])
 
-    def _start(self, gradients: dict[str, Tensor], exchange: Callable[..., Handle]) -> None:
+    def _start(self, gradients: dict[str, Tensor], exchange: Callable[..., Handle], priority: int) -> Handle:
         try:
-            handle = exchange(gradients, priority=max(self._priority[name] for name in gradients))
+            handle = exchange(gradients, priority=priority)
             handle.claim()  # only `finish` writes the means to a device, and after Ctrl-C it may wait again
         except Exception as error:
             handle = Handle("exchange of gradients")
@@ -343,6 +373,7 @@ class GradientExchange:
         with self._lock:
             self._sent.update({name: (gradient, handle) for name, gradient in gradients.items()})
             self._note_versions(gradients)  # a local store has written the sums already
+        return handle
 
 
 def _await_all(awaited: dict[int, GradientExchange]) -> None:

@@ -24,6 +24,7 @@ from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_hie
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
 from kvstore.launchers.process_group import node_name
+from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import BROADCAST, Key
 from kvstore.store import BaseStore, KVStore
@@ -38,9 +39,6 @@ Compression: TypeAlias = Mapping[str, Any] | str
 
 Store: TypeAlias = str | KVStore | MXNetStore
 """A store, the name of one, or one of `kvstore.bindings.mxnet_like`."""
-
-FLAGS = "<flags>"
-"""Among the names of gradients, a vector of booleans. Its sum over the workers is the logical or."""
 
 
 @dataclass
@@ -95,7 +93,6 @@ class BindingKeys:
         self._row_keys: dict[str, str] = {}
         """The keys that sum sparse gradients, by parameter. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
-        self._flags_key = f"{BROADCAST}flags/{count}"
         if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
             self._sharing.hierarchy, self._sharing.knows_machines = find_hierarchy(store, node_name()), True
         self._hierarchy = self._sharing.hierarchy if hierarchical else None
@@ -110,7 +107,7 @@ class BindingKeys:
         return self._failure is not None and self.store.num_workers > 1
 
     def compress(self, params: Compression | None) -> None:
-        """Compress this binding's gradients from the next push on; None: raw. Alike and at the same time on all ranks.
+        """Compress this binding's gradients from the next push on; None: raw. All ranks call it at the same step.
 
         Raises NotSupportedError: a 'local' store. Else as `KVStore.set_gradient_compression`; nothing changed.
         """
@@ -167,33 +164,61 @@ class BindingKeys:
                 key, SeededTable(table.shape, "zeros", like=torch.empty(0, dtype=table.dtype, device="cpu"))
             )
 
-    def define_flags(self, count: int) -> None:
-        """Make the key for `FLAGS`, or change its length."""
-        broadcast_tensors(self.store, {self._flags_key: torch.zeros(count, dtype=torch.bool, device="cpu")}, "")
+    def define_flags(self, count: int) -> Piggyback:
+        """Return booleans that this binding sends with its gradients. They replace any earlier ones."""
+        flags = Piggyback(str(self.number), (count,), bool)
+        flags.define(self.store)
+        return flags
 
     def set_value(self, tensors: Mapping[str, Tensor]) -> None:
         """Overwrite the store's values; see `KVStore.set_value`."""
         self.store.set_value([self.prefix + name for name in tensors], [tensor.detach() for tensor in tensors.values()])
 
-    def exchange(self, gradients: Mapping[str, Tensor], out: Mapping[str, Tensor] | None = None) -> None:
+    def exchange(
+        self, gradients: Mapping[str, Tensor], out: Mapping[str, Tensor] | None = None, flags: Piggyback | None = None
+    ) -> None:
         """Push gradients, pull sums (or what an optimizer in the store made of them) into `out`, else in place."""
-        self.exchange_async(gradients, out).wait()
+        self.exchange_async(gradients, out, flags=flags).wait()
+        if flags is not None:
+            flags.after_round()
 
     def exchange_async(
-        self, gradients: Mapping[str, Tensor], out: Mapping[str, Tensor] | None = None, priority: int = 0
+        self,
+        gradients: Mapping[str, Tensor],
+        out: Mapping[str, Tensor] | None = None,
+        priority: int = 0,
+        flags: Piggyback | None = None,
     ) -> Handle:
-        """`exchange` that returns at once; gradients must stay as they are until the handle is done."""
-        targets = gradients if out is None else out
+        """`exchange` that returns at once. Until the handle is done, the gradients must not change.
+
+        The caller then calls `after_round` of the `flags`.
+        """
+        if out is None:
+            out = gradients
         values = {name: gradient.detach() for name, gradient in gradients.items()}
-        return self._pushpull(values, [targets[name].detach() for name in gradients], priority)
+        return self._pushpull(values, [out[name].detach() for name in gradients], priority, flags)
+
+    def exchange_rows(
+        self, gradients: Mapping[str, Tensor], sparse: Collection[str], flags: Piggyback | None
+    ) -> dict[str, Any]:
+        """`exchange` that returns new values, with a `RowSparse` for each name in `sparse`."""
+        values = self.exchange_rows_async(gradients, sparse, flags=flags).wait()
+        if flags is not None:
+            flags.table[:] = values.pop().tolist()
+            flags.after_round()
+        return dict(zip(gradients, values, strict=True))
 
     def exchange_rows_async(
-        self, gradients: Mapping[str, Tensor], sparse: Collection[str], priority: int = 0
+        self,
+        gradients: Mapping[str, Tensor],
+        sparse: Collection[str],
+        priority: int = 0,
+        flags: Piggyback | None = None,
     ) -> Handle:
-        """`exchange_async` whose handle returns a list of new values, with a `RowSparse` for each name in `sparse`."""
+        """`exchange_rows` that returns at once. The handle returns a list of the values, followed by the flags."""
         values: dict[str, Any] = {name: gradient.detach() for name, gradient in gradients.items()}
         values |= {name: RowSparse.from_dense(v) for name, v in values.items() if name in sparse and not v.is_sparse}
-        return self._pushpull(values, None, priority)
+        return self._pushpull(values, None, priority, flags)
 
     def advance(self) -> None:
         """Push the sums of this machine that have become complete. It does not wait."""
@@ -201,25 +226,32 @@ class BindingKeys:
             self._hierarchy.advance()
 
     def _key(self, name: str) -> str:
-        return self._flags_key if name == FLAGS else self._row_keys.get(name, self.prefix + name)
+        return self._row_keys.get(name, self.prefix + name)
 
-    def _pushpull(self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int) -> Handle:
+    def _pushpull(
+        self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int, flags: Piggyback | None
+    ) -> Handle:
         if self._failure is not None and self.failed:
             raise self._failure.fresh()
         pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
+        if flags is not None:
+            pushed[flags.key] = torch.tensor(flags.before_round(), device="cpu")
+            if outs is not None:
+                outs = [*outs, torch.from_numpy(flags.table)]
         try:
             if outs is not None and isinstance(self.store, DistStore):
                 handle = all_reduce(self.store, self._hierarchy, pushed, dict(zip(pushed, outs, strict=True)), priority)
             else:
                 handle = self.store.pushpull_async([*pushed], [*pushed.values()], out=outs, priority=priority)
         except KVStoreError as error:
-            self._failure = self._failure if skips_step(error) else error
+            if not skips_step(error):
+                self._failure = error
             raise
         handle.observe(self._note_failure)
         return handle
 
-    def leave_out(self, names: Sequence[str], reason: str) -> Handle:
-        """Tell all ranks that this rank sends no gradients for `names`, so that every rank skips the step.
+    def leave_out(self, names: Sequence[str], reason: str, flags: Piggyback | None) -> Handle:
+        """Report that this rank sends no gradients for `names` and no `flags`, so that every rank skips the step.
 
         The handle fails with the error that the other ranks get; with one worker it succeeds.
         """
@@ -229,6 +261,8 @@ class BindingKeys:
         else:
             assert isinstance(self.store, DistStore), "no other store sums over workers"
             keys = [self._key(name) for name in names]
+            if flags is not None:
+                keys.append(flags.key)
             handle.fail(self.store.leave_out(keys, reason))
             if self._hierarchy is not None:
                 self._hierarchy.leave_out(keys)
@@ -238,7 +272,8 @@ class BindingKeys:
         try:
             handle.wait(0)
         except KVStoreError as error:
-            self._failure = self._failure if skips_step(error) else error
+            if not skips_step(error):
+                self._failure = error
         except Exception as error:  # writing the sums failed, to a device for example
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
 
@@ -264,7 +299,7 @@ def check_settings(store: KVStore, binding: str, compression: Compression | None
 
 
 def skips_step(error: Exception) -> bool:
-    """Whether all ranks hear of this error and leave out the same step, so that they may go on with the next."""
+    """Whether all ranks raise this error and skip the same step, so that they may continue with the next."""
     return isinstance(error, KVStoreError) and error.round is not None
 
 

@@ -15,11 +15,9 @@ from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
-from kvstore.bindings.torch.replicas import Replicas, StoredWeights
 from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.store import (
-    FLAGS,
     BindingKeys,
     Compression,
     Store,
@@ -27,10 +25,13 @@ from kvstore.bindings.torch.store import (
     check_settings,
     open_store,
 )
+from kvstore.bindings.torch.stored_weights import StoredWeights
+from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate
 from kvstore.optimizer.spec import make_spec, own_names
+from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 
@@ -123,18 +124,17 @@ class Trainer:
         if isinstance(params, torch.nn.Module):
             self._registered_state.add(params)
         self._owns_optimizer = isinstance(optimizer, type)
-        self._weights: Replicas | StoredWeights
+        self._weights: WeightSync | StoredWeights
+        self._flags: Piggyback | None = None
         if self.optimizer is None:
             self._weights = StoredWeights(self._keys, self._parameters, detect_edits)
             self._registered_state.after_load(self._loaded)
         else:
-            replicas = self._weights = Replicas(
-                store, self._parameters, self._parameters.frozen, self.optimizer, detect_edits
-            )
+            self._weights = WeightSync(store, self._parameters, self._parameters.frozen, self.optimizer, detect_edits)
             if store.num_workers > 1:
-                self._keys.define_flags(Replicas.FLAGS)
-            self.optimizer.register_step_pre_hook(lambda *_: replicas.check())
-            self._registered_state.after_load(replicas.loaded)
+                self._flags = self._keys.define_flags(WeightSync.NUM_FLAGS)
+            _observe_steps(self.optimizer, self._weights)
+            self._registered_state.after_load(self._weights.loaded)
 
     def register_state(self, *stateful_objects: Any) -> None:
         """Include more objects in checkpoints, such as a scheduler. See `DistributedOptimizer.register_state`."""
@@ -201,24 +201,19 @@ class Trainer:
             )
         scale_gradients(self._parameters.tensors.values(), 1.0)
         gradients, tables = self._parameters.gradients(), self._parameters.sparse
-        assert isinstance(self._weights, Replicas)
-        if self.kvstore.num_workers > 1:
-            gradients[FLAGS] = torch.tensor(self._weights.flags(), device="cpu")
+        assert isinstance(self._weights, WeightSync)
+        if self._flags is not None:
+            self._flags.own[:] = self._weights.flags()
         if tables.isdisjoint(gradients):
-            self._keys.exchange(gradients)
+            self._keys.exchange(gradients, flags=self._flags)
         else:
-            self._exchange_rows(gradients)
-        if FLAGS in gradients:
-            self._weights.receive(gradients[FLAGS].tolist())
-
-    def _exchange_rows(self, gradients: Mapping[str, torch.Tensor]) -> None:
-        tables = self._parameters.sparse
-        sums = self._keys.exchange_rows_async(gradients, tables).wait()
-        for (name, gradient), total in zip(gradients.items(), sums, strict=True):
-            if name in tables:
-                self._parameters.tensors[name].grad = self._sparse.summed(name, gradient, total)
-            else:
-                gradient.detach().copy_(total)
+            for name, total in self._keys.exchange_rows(gradients, tables, self._flags).items():
+                if name in tables:
+                    self._parameters.tensors[name].grad = self._sparse.summed(name, gradients[name], total)
+                else:
+                    gradients[name].detach().copy_(total)
+        if self._flags is not None:
+            self._weights.receive(self._flags.result.tolist())
 
     def update(self, batch_size: float | None = None) -> None:
         """Divide the summed gradients by `batch_size` (see `step`), in place, and update the parameters.
@@ -350,6 +345,17 @@ class Trainer:
         if isinstance(self._optimizer, str):
             raise ConfigError(f"{call}: the {self._optimizer!r} optimizer runs in the store; call step(batch_size)")
         return self._optimizer
+
+
+def _observe_steps(optimizer: torch.optim.Optimizer, weight_sync: WeightSync) -> None:
+    """These are hooks, because a script with a GradScaler steps the optimizer itself."""
+
+    def before_step(*_: object) -> None:
+        weight_sync.before_step(optimizer)
+        weight_sync.check()
+
+    optimizer.register_step_pre_hook(before_step)
+    optimizer.register_step_post_hook(lambda *_: weight_sync.after_step(optimizer))
 
 
 def _update_parameters(optimizer: torch.optim.Optimizer, parameters: Parameters, change: Change) -> None:

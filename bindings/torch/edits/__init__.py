@@ -8,7 +8,7 @@
 | `max_norm` | finds the embeddings that edit their own table |
 | `hooks` | calls an observer around each step of the given optimizers |
 
-The bindings act on the findings in `local_steps/edit_observer.py` and `replicas.py`.
+The bindings act on the findings in `local_steps/edit_observer.py`, `weight_sync.py` and `stored_weights.py`.
 """
 
 from kvstore.bindings.torch.edits.detector import Edits, check_switch

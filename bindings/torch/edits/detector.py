@@ -9,10 +9,8 @@ from dataclasses import dataclass
 
 import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms
-from kvstore.bindings.torch.edits.hooks import StepHooks
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
-from kvstore.compat import discovery
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
@@ -67,9 +65,6 @@ class Edits:
         resumed_values = parameters.tensors if resumed and enabled else {}
         self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
         self.accept(parameters.tensors)
-
-    def watch_optimizers(self) -> None:
-        self._all_hooked = discovery.AllOptimizerHooks(StepHooks(self))
 
     def accept(self, names: Iterable[str]) -> None:
         """Take the current values of these parameters as known; call it after writing to them."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -14,16 +13,11 @@ from kvstore.bindings.torch.optimizer.stepping import Stepping
 from kvstore.bindings.torch.parameters import Exclude, refused
 from kvstore.bindings.torch.sparse.gradients import SparseParameters
 from kvstore.bindings.torch.store import Compression, Store
+from kvstore.compat.callers import caller_reads_gradients
 from kvstore.store import KVStore
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
-
-_FINAL_READERS = frozenset({"_unscale_grads_", "main_params"})
-"""Functions that read `param_groups` to get a step's final gradients: GradScaler's, and Lightning's for clipping.
-
-They matter after fewer backward passes than `backward_passes_per_step`, when no pass was known to be the last.
-"""
 
 
 class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torch is not read by mypy
@@ -114,7 +108,10 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
     keep = register_state
 
     def synchronize(self) -> None:
-        """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too."""
+        """Wait until all gradients are averaged across workers. A step's last backward pass and `step` do so too.
+
+        Call it before you unscale or clip gradients, if a step may have fewer passes than `backward_passes_per_step`.
+        """
         self._stepping.exchange.finish()
 
     @contextmanager
@@ -151,8 +148,9 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     @property
     def param_groups(self) -> list[Any]:
-        if _reader() in _FINAL_READERS:
-            self._stepping.exchange.finish()
+        exchange = self._stepping.exchange
+        if not exchange.has_means and caller_reads_gradients():  # for scripts that do not call `synchronize`
+            exchange.finish()
         groups: list[Any] = self.wrapped.param_groups
         return groups
 
@@ -204,14 +202,6 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self.wrapped!r}, kvstore={self.kvstore.type!r})"
-
-
-def _reader() -> str:
-    """Return the name of the function that reads `param_groups`, looking past the properties of other wrappers."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name in ("_reader", "param_groups"):
-        frame = frame.f_back
-    return "" if frame is None else frame.f_code.co_name
 
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

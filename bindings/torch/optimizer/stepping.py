@@ -18,7 +18,6 @@ from kvstore.bindings.torch.muon import warn_if_muon
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
 from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors, refused
-from kvstore.bindings.torch.replicas import Replicas
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.store import (
     BindingKeys,
@@ -30,6 +29,7 @@ from kvstore.bindings.torch.store import (
     propagating,
     skips_step,
 )
+from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.errors import ConfigError, KVStoreError
 from torch import Tensor, nn
 
@@ -87,9 +87,9 @@ class Stepping:
         if excludes:
             self.registered_state.add_per_rank("the excluded parameters", ExcludedState(optimizer, parameters))
         self._frozen = {name: tensor for name, tensor in others.items() if not tensor.requires_grad}
-        self._replicas = Replicas(store, parameters, self._frozen, shared, detect_edits)
+        self._weight_sync = WeightSync(store, parameters, self._frozen, shared, detect_edits)
         self.exchange = self._new_exchange()
-        self.registered_state.after_load(self._replicas.loaded)
+        self.registered_state.after_load(self._weight_sync.loaded)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
         before = optimizer.register_step_pre_hook(self._before_step)
@@ -112,7 +112,7 @@ class Stepping:
         self.exchange.restart()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        if self.exchange.under_way:
+        if self.exchange.in_flight:
             raise ConfigError("add_param_group: gradients are being exchanged; call it before backward or after step")
         self.optimizer.add_param_group(param_group)
         known = {id(tensor) for _, tensor in self._named}
@@ -121,16 +121,19 @@ class Stepping:
         if change := self._parameters.refresh(_trained(self.optimizer, self._named)):
             self._sparse.define(self._parameters, change.defined)
             self.keys.broadcast(change.defined, self._parameters.sparse)
-            self._replicas.accept(change.defined)
+            self._weight_sync.accept(change.defined)
             for name in change.defined:
                 self._frozen.pop(name, None)
             self.exchange = self._new_exchange()
 
     def _new_exchange(self) -> GradientExchange:
-        return GradientExchange(self._parameters, self.keys, self._sparse, self._replicas, self._timing, self._scaler)
+        return GradientExchange(
+            self._parameters, self.keys, self._sparse, self._weight_sync, self._timing, self._scaler
+        )
 
     def _before_step(self, optimizer: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """A closure's gradients exist only after it ran, so it is replaced by one that waits for their means."""
+        self._weight_sync.before_step(self.optimizer)
         if kwargs.get("closure") is not None:
             return args, {**kwargs, "closure": self._averaging(kwargs["closure"])}
         if len(args) > 1 and callable(args[1]):
@@ -142,17 +145,18 @@ class Stepping:
             except KeyboardInterrupt:
                 self._interrupted = True
                 raise
-        elif self.exchange.under_way:
+        elif self.exchange.in_flight:
             raise ConfigError("skip_synchronize: gradients are still being exchanged; call synchronize() first")
         self._check_model()
         return None
 
     def _after_step(self, *_: object) -> None:
+        self._weight_sync.after_step(self.optimizer)
         self.exchange.restart()
 
     def _averaging(self, closure: Callable[..., Any]) -> Callable[..., Any]:
         """Return a closure that leaves mean gradients, and returns the mean loss if the optimizer may read it."""
-        if self.exchange.under_way:  # backward ran before `step`: the optimizer may use these gradients first
+        if self.exchange.in_flight:  # backward ran before `step`: the optimizer may use these gradients first
             self.exchange.finish()
         if self._mean_loss is None and self.keys.store.num_workers > 1 and may_read_loss(self.optimizer):
             self._mean_loss = MeanLoss(self.keys)
@@ -177,7 +181,7 @@ class Stepping:
                 f"the wrapped optimizer has a new parameter of shape {tuple(untracked[0].shape)}, whose gradient is "
                 f"not exchanged: call add_param_group on the DistributedOptimizer, or create a new one, on every rank"
             )
-        self._replicas.check()
+        self._weight_sync.check()
 
     def _suited(self, params: Compression | None) -> Compression | None:
         """With a GradScaler, infinity must reach all ranks, so all skip."""

@@ -54,7 +54,7 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
     for (computed, _), seconds in zip(found, SECONDS, strict=True):
         assert computed[0] == every * seconds, "nobody knows the others yet"
         assert computed[2:] == pytest.approx([every] * (rounds - 2), abs=SECONDS[-1])
-    if settings == {"compression_params": None}:  # each step of any worker counts alike
+    if settings == {"compression_params": None}:  # each step of any worker counts equally
         steps = sum(sum(computed) / seconds for (computed, _), seconds in zip(found, SECONDS, strict=True))
         assert [mean for _, mean in found] == pytest.approx([steps / 4] * 4)
 

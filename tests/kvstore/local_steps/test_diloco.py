@@ -171,7 +171,7 @@ def test_the_default_warms_up_identically_on_any_number_of_servers_and_across_a_
 @pytest.mark.parametrize("delay", [0, 4])
 @pytest.mark.parametrize("compression", [None, {"type": "auto"}, {"type": "2bit", "threshold": 0.1}])
 def test_a_training_goes_on_bit_for_bit(make_job: Any, tmp_path: Path, compression: Any, delay: int) -> None:
-    """Interrupted between two rounds, or while one is under way; the second half runs in a job of its own."""
+    """Interrupted between two rounds, or while one is in flight; the second half runs in a job of its own."""
     momentum = 0.0 if compression and compression["type"] == "2bit" else 0.9
     settings = {"learning_rate": 0.7, "momentum": momentum, "compression_params": compression, "delay": delay}
 
@@ -202,7 +202,7 @@ def test_a_training_goes_on_bit_for_bit(make_job: Any, tmp_path: Path, compressi
             np.testing.assert_array_equal(found[key], array)
 
 
-def test_nan_on_one_worker_is_told_to_all_and_changes_nothing(make_job: Any) -> None:
+def test_nan_on_one_worker_is_raised_on_all_and_changes_nothing(make_job: Any) -> None:
     def train(store: Any) -> tuple[NDArray, NDArray]:
         weights = {"w": np.zeros(100, "f4")}
         local = kvstore.LocalSteps(store, weights, 1, compression_params={"type": "int8"})
@@ -265,7 +265,7 @@ def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, 
 
 
 def test_a_checkpoint_knows_that_a_round_is_aborted(tmp_path: Path) -> None:
-    """Taken before the worker is told of it, which it would be two steps after the round began."""
+    """Taken before the worker raises it, which it would do two steps after the round began."""
     settings: dict[str, Any] = {"every": 4, "delay": 2, "compression_params": None}
     store, weights = FailingStore(), {"w": np.zeros(3, "f4")}
     local = kvstore.LocalSteps(store, weights, **settings)
@@ -288,12 +288,12 @@ def test_a_checkpoint_knows_that_a_round_is_aborted(tmp_path: Path) -> None:
 
 
 def test_nan_in_one_fragment_leaves_the_ranks_in_line(make_job: Any) -> None:
-    """Both ranks are told in the same step, and their later rounds are of the same steps."""
+    """Both ranks raise in the same step, and their later rounds are of the same steps."""
 
     def train(store: Any) -> tuple[list[int], list[float]]:
         weights = {"a": np.zeros(100, "f4"), "b": np.zeros(100, "f4")}
         local = kvstore.LocalSteps(store, weights, 4, compression_params={"type": "int8"}, delay=2, fragments=2)
-        told = []
+        raised_at = []
         for step in range(1, 25):
             for array in weights.values():
                 array += 1
@@ -302,12 +302,12 @@ def test_nan_in_one_fragment_leaves_the_ranks_in_line(make_job: Any) -> None:
             try:
                 local.step(weights)
             except NonFiniteError:
-                told.append(step)
+                raised_at.append(step)
             weights["a"][0] = weights["a"][1]
-        return told, [float(array.mean()) for array in weights.values()]
+        return raised_at, [float(array.mean()) for array in weights.values()]
 
-    for told, values in make_job(2, 1).parallel(train):
-        assert told == [10]
+    for raised_at, values in make_job(2, 1).parallel(train):
+        assert raised_at == [10]
         np.testing.assert_allclose(values, 24, rtol=0.01)
 
 

@@ -1,4 +1,4 @@
-"""Gradients on their way: who changes one then is told. Their other cases are in test_optimizer.py."""
+"""Changing a gradient that is in flight raises an error. Their other cases are in test_optimizer.py."""
 
 from __future__ import annotations
 

@@ -33,8 +33,13 @@ def with_lightning():
     import torch
 
     from kvstore.bindings.torch import DistributedOptimizer
+    from kvstore.compat import callers
 
-    def train(net, data, distributed, passes=1, skips=False, manual=False, scaled=False):
+    readers = callers._GRADIENT_READERS
+
+    def train(net, data, distributed, passes=1, skips=False, manual=False, scaled=False, hooks=False):
+        callers._GRADIENT_READERS = () if hooks else readers  # the guide's hooks must suffice
+
         class Model(lightning.LightningModule):
             def __init__(self):
                 super().__init__()
@@ -54,6 +59,14 @@ def with_lightning():
                 self.manual_backward(loss.mean())
                 self.clip_gradients(optimizer, 0.1, "norm")
                 return optimizer.step()
+
+            def on_after_backward(self):
+                if hooks and distributed and self.trainer.is_last_batch:
+                    self.trainer.optimizers[0].synchronize()
+
+            def on_before_optimizer_step(self, optimizer):
+                if hooks and distributed:
+                    optimizer.synchronize()
 
             def configure_optimizers(self):
                 optimizer = torch.optim.SGD((self.net[0] if manual else self.net).parameters(), 0.5, momentum=0.9)
@@ -75,6 +88,8 @@ def with_lightning():
         "skipped": {"passes": 3, "skips": True},
         "scaled": {"passes": 3, "scaled": True},
         "manual": {"manual": True},
+        "skipped, with hooks": {"passes": 3, "skips": True, "hooks": True},
+        "scaled, with hooks": {"passes": 3, "scaled": True, "hooks": True},
     }
     return compared(train, cases)
 
@@ -128,6 +143,8 @@ def test_lightning(run_job, preloaded):
             "skipped": [pytest.approx(0, abs=1e-4), 6],
             "scaled": [pytest.approx(0, abs=1e-2), 6],  # the layers compute in float16
             "manual": [pytest.approx(0, abs=1e-4), (14 + 7) / 2],
+            "skipped, with hooks": [pytest.approx(0, abs=1e-4), 6],
+            "scaled, with hooks": [pytest.approx(0, abs=1e-2), 6],
         }
 
 

@@ -97,13 +97,21 @@ def test_a_closure_may_follow_backward_or_end_an_accumulation(compare, regressio
     assert compare(loop, backward_passes_per_step=2)[2] == 4
 
 
-def test_a_grad_scaler_sees_means_also_after_fewer_passes_than_announced(compare, regression):
+@pytest.mark.parametrize("synchronizes", [True, False], ids=["as documented", "as in earlier releases"])
+def test_a_grad_scaler_sees_means_also_after_fewer_passes_than_announced(
+    compare, regression, monkeypatch, synchronizes
+):
+    if synchronizes:
+        monkeypatch.setattr("kvstore.compat.callers._GRADIENT_READERS", ())
+
     def loop(net, optimizer, rank):
         scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
         for batch in range(4):
             net.zero_grad()
             loss = regression.loss(net, batch, rank)
             scaler.scale(loss * float("inf") if batch == 1 and rank != 0 else loss).backward()
+            if synchronizes and rank is not None:
+                optimizer.synchronize()
             scaler.unscale_(optimizer)
             clip_grad_norm_(net.parameters(), 0.1)
             scaler.step(optimizer)

@@ -329,7 +329,7 @@ def test_frozen_layers_start_with_the_values_of_rank_0(make_job: Any, regression
         regression.check([net], regression.model(seed=0), 0.0)
 
 
-def test_a_layer_frozen_on_one_rank_alone_stays_alike_on_all(make_job: Any, regression: Any) -> None:
+def test_a_layer_frozen_on_one_rank_alone_stays_identical_on_all(make_job: Any, regression: Any) -> None:
     def train(store: Any) -> Any:
         net = regression.model()
         optimizer = DistributedOptimizer(sgd(net.parameters()), net.named_parameters(), store)

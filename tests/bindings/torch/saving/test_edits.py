@@ -444,6 +444,25 @@ def test_a_resumed_script_that_loads_its_initial_weights_again_keeps_its_progres
     assert any("are reset to the job's values" in text for text in warnings_in(caplog))
 
 
+def test_in_a_resumed_job_the_step_of_another_trainer_is_no_edit(make_job, tmp_path, caplog):
+    def train(store, steps):
+        net = model()
+        trainers = [Trainer(net, torch.optim.SGD, {"lr": lr}, store) for lr in (0.1, 0.0)]
+        start = net[0].weight.detach().clone()
+        for _ in range(steps):
+            net.zero_grad()
+            net[0].weight.sum().backward()
+            for trainer in trainers:
+                trainer.step()
+        wait_for_snapshot(store)
+        return (start - net[0].weight).mean().item()
+
+    make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(partial(train, steps=6))
+    moved = make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=2))
+    assert moved == pytest.approx([0.2, 0.2], abs=1e-6)
+    assert warnings_in(caplog) == []
+
+
 def test_local_steps_in_half_precision_from_the_middle_of_a_round(make_job):
     def train(store):
         run = Run("LocalSteps", store)

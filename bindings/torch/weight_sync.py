@@ -1,0 +1,121 @@
+"""Keeps the ranks' weights identical if the optimizer runs on every worker, and the user edits the model."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from kvstore.bindings.torch.broadcast import equalize_workers
+from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
+from kvstore.bindings.torch.edits import Edits, FrozenEdits, StepHooks
+from kvstore.bindings.torch.parameters import Parameters
+from kvstore.checkpoint.format import Checkpoint
+from kvstore.store import KVStore
+from torch import Tensor, nn
+
+log = logging.getLogger("kvstore")
+
+WINDOW = 100
+"""Steps between two checks of the frozen parameters, and over which `Edits` measures how far training moves."""
+EDITED = "rank %d changed %r outside of the optimizer, but the ranks did not all make the same change: %s"
+
+_OBSERVERS: WeakKeyDictionary[KVStore, WeakSet[StepHooks]] = WeakKeyDictionary()
+"""Those of each store's bindings. Two Trainers may share parameters, and the step of one is no edit to the other."""
+
+
+class WeightSync:
+    """Notices edits, such as `load_state_dict`, and skipped steps. Nothing else would make the weights equal again.
+
+    Each rank judges its own weights, so no rank may act on that alone. It reports in its `flags`, which are sent with
+    the next gradients. All ranks `receive` the same answer, and compare their weights if any rank has asked for it.
+
+    The binding calls `before_step`, `check` and `after_step` from its hooks on the optimizer, in this order.
+    """
+
+    NUM_FLAGS = 3
+
+    def __init__(
+        self, store: KVStore, parameters: Parameters, frozen: Mapping[str, Tensor], optimizer: Any, detect_edits: bool
+    ) -> None:
+        """Args:
+            frozen: the model's other tensors. The mapping is read again at each check.
+            optimizer: an object with the `state_dict` that all ranks' optimizers share.
+        """  # fmt: skip
+        self._store, self._parameters, self._frozen, self._optimizer = store, parameters, frozen, optimizer
+        self._steps = 0
+        self._stepped = False
+        self._edited: list[str] = []
+        # A worker that is alone has no other to differ from. In a resumed job it still undoes early edits.
+        enabled = detect_edits and (store.num_workers > 1 or store.joined_at > 0)
+        self._edits = Edits(parameters, resumed=bool(store.joined_at), enabled=enabled)
+        self._frozen_edits = FrozenEdits(frozen, enabled, parameters)
+        self._observers = _OBSERVERS.setdefault(store, WeakSet())
+        if enabled:
+            self._own_observer = StepHooks(self._edits)
+            self._observers.add(self._own_observer)
+
+    def accept(self, names: Iterable[str]) -> None:
+        """Note that all ranks have just been given the same values of these parameters."""
+        self._edits.accept(names)
+
+    def loaded(self, checkpoint: Checkpoint) -> None:
+        """Note that the store's `load` has restored the weights on purpose."""
+        if checkpoint.registered:
+            self._edits.trust_next_edit()
+            self._edits.accept(self._parameters.tensors)
+
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Look for edits since the last step."""
+        for observer in list(self._observers):
+            observer.pre_hook(optimizer)
+
+    def check(self) -> None:
+        """Note the edits for the next `flags`. Call it once the gradients are exchanged. It does not communicate."""
+        self._stepped = True
+        edited = self._edits.take()
+        if edited:
+            self._edited = edited
+        if self._steps % WINDOW == 0 and not self._edited:
+            self._edited = list(self._frozen_edits.changed(self._frozen))
+        self._steps += 1
+        if self._steps % WINDOW == 0:
+            self._edits.end_window()
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Count the changes since `before_step` as training."""
+        for observer in list(self._observers):
+            observer.post_hook(optimizer)
+
+    def flags(self) -> list[bool]:
+        """Return whether this rank has edited weights, has stepped since the last exchange, and has not."""
+        return [bool(self._edited), self._stepped, not self._stepped]
+
+    def receive(self, flags: Sequence[bool]) -> None:
+        """Take the logical or of all ranks' `flags`. If their weights differ, all get rank 0's, and its optimizer's."""
+        edited, stepped = self._edited, self._stepped
+        self._edited, self._stepped = [], False
+        some_edited, some_stepped, some_skipped = flags[: self.NUM_FLAGS]
+        if not (some_edited or (some_stepped and some_skipped)):
+            return
+        frozen = without_buffers(self._frozen)
+        if not equalize_workers(self._store, self._parameters.tensors | frozen, "edited weights"):
+            return
+        state = self._store.group.broadcast_bytes(serialize(self._optimizer), "the optimizer's state")
+        if self._store.rank and state is not None:
+            deserialize_into(self._optimizer, state, "the state that rank 0 sent")
+        self._edits.accept(self._parameters.tensors)
+        self._frozen_edits.accept(frozen)
+        outcome = "all ranks continue with rank 0's weights and optimizer state"
+        if some_stepped and not stepped:
+            text = "rank %d did not call step after its last backward pass, but other ranks did: %s"
+            log.warning(text, self._store.rank, outcome)
+        elif edited:
+            log.warning(EDITED, self._store.rank, edited[0], outcome)
+
+
+def without_buffers(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Buffers are local to each rank."""
+    return {name: tensor for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)}
