@@ -41,3 +41,16 @@ def test_a_table_is_attached_once_and_before_the_first_step():
     local.step(weights)
     with pytest.raises(ConfigError, match="before the first step"):
         local.attach(Piggyback("second", (1,)))
+
+
+def test_a_store_that_averages_does_not_divide_the_table(make_job):
+    def train(store):
+        weights = {"w": np.zeros(4, np.float32)}
+        local = kvstore.LocalSteps(store, weights, sync_every=1)
+        table = Piggyback("odd", (store.num_workers, 1))
+        local.attach(table)
+        table.own[store.rank] = 7
+        local.step(weights)
+        return table.result.tolist()
+
+    assert make_job(2, 1, average=True).parallel(train) == [[[7], [7]]] * 2
