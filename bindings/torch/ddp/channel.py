@@ -220,13 +220,16 @@ class Channel(BaseChannel):
         own = messages[self.rank]
         if self.size == 1:
             return lambda: [own]
-        sending = [0 if rank == self.rank else message.numel() for rank, message in enumerate(messages)]
-        receiving = [0 if rank == self.rank else size for rank, size in enumerate(sizes)]
+        # This rank's message for itself stays where it is.
+        sending = [message.numel() for message in messages]
+        receiving = list(sizes)
+        sending[self.rank] = receiving[self.rank] = 0
         arrived = self.all_to_all(torch.cat([*messages[: self.rank], *messages[self.rank + 1 :]]), sending, receiving)
 
         def wait() -> list[Tensor]:
-            parts = arrived().to(own.device).split(receiving)
-            return [own if rank == self.rank else part for rank, part in enumerate(parts)]
+            parts = list(arrived().to(own.device).split(receiving))
+            parts[self.rank] = own
+            return parts
 
         return wait
 

@@ -76,7 +76,10 @@ class _Connector:
             return fastest(everyone, self._timeout), None
         machine, local_rank = layout.place(self._group.rank())
         local, rail = layout.machines[machine], None
-        sums = self._nccl(local) if uses_nccl(self._group, self._device) else self._gloo("sums", local)
+        if uses_nccl(self._group, self._device):
+            sums = self._nccl(local)
+        else:
+            sums = self._gloo("sums", local)
         messages = self._gloo("messages", local)
         if local_rank < layout.rails:
             rail = fastest(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)

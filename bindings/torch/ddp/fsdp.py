@@ -90,20 +90,26 @@ def average_shards(
 def _replicas(meshes: Sequence[Any], given: Any) -> Any:
     """Return the group of the ranks that have this rank's shards. Raises ParameterError if `given` is another."""
     native = [mesh.replicate_process_group for mesh in meshes if mesh.replicate_mesh_dim is not None]
-    group = next(iter(native), dist.group.WORLD) if given is None else given
+    group = given
+    if given is None:
+        group = next(iter(native), dist.group.WORLD)
     ranks = dist.get_process_group_ranks(group)
-    shown = "None" if given is None else f"the ranks {ranks}"
+    shown = "None"
+    if given is not None:
+        shown = f"the ranks {ranks}"
     for replicas in map(dist.get_process_group_ranks, native):
         if replicas != ranks:
             raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
     for mesh in meshes:
         if mesh.shard_mesh_dim is None:
             raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
-        if len(others := {*ranks} & {*dist.get_process_group_ranks(mesh.shard_process_group)}) > 1:
-            raise refused(
-                "process_group", shown, f"ranks with the same shard, but {sorted(others)} have different ones. Shard "
-                "within each machine, on a mesh of machines x devices",
-            )  # fmt: skip
+        same_replica = sorted({*ranks} & {*dist.get_process_group_ranks(mesh.shard_process_group)})
+        if len(same_replica) > 1:
+            expected = (
+                f"ranks with the same shard, but {same_replica} have different ones. Shard within each machine, on a "
+                "mesh of machines x devices"
+            )
+            raise refused("process_group", shown, expected)
     return group
 
 

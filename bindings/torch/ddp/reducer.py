@@ -77,7 +77,9 @@ class Reducer:
         self._exempt = exempt
         self._rank = rank
         self._machine = machine
-        self._layout = Layout.flat(world_size) if machine is None else machine.layout
+        self._layout = Layout.flat(world_size)
+        if machine is not None:
+            self._layout = machine.layout
         self._sender, self._rail = self._layout.place(rank)
         self._plan = Plan(self._params, len(self._layout.machines), rails=self._layout.rails)
         self._memory = Memory()
@@ -100,8 +102,12 @@ class Reducer:
     @property
     def bytes_sent(self) -> int:
         """The bytes that this rank has sent to other machines, headers included. On one machine: to other ranks."""
-        channel = self._channel if self._machine is None else self._machine.rail
-        return 0 if channel is None else channel.bytes_sent
+        channel = self._channel
+        if self._machine is not None:
+            channel = self._machine.rail
+        if channel is None:
+            return 0
+        return channel.bytes_sent
 
     def stats(self) -> dict[str, Any]:
         """Return `sent_bytes`, `raw_bytes` and `wait_seconds` under 'total', as `CodecHook.stats` does."""
@@ -181,15 +187,18 @@ class Reducer:
         for part in UNSENT:
             flat = self._memory.take_whole(part, gradients)
             if self._machine is not None and self._machine.any(flat is not None):
-                flat = torch.zeros(sum(piece.n for piece in pieces)) if flat is None else flat
+                if flat is None:  # the sum needs every rank of the machine
+                    flat = torch.zeros(sum(piece.n for piece in pieces))
                 self._machine.reduce_scatter(flat, pieces)
             if flat is not None:
                 self._memory.put(part, flat, own)
 
     def _start_after(self, begin: Callable[[], Steps[T]], device: torch.device) -> Future[T]:
         """Start the steps that `begin` returns. If it fails, they fail with its error, in their turn."""
+        if self._failure is not None:
+            return self._start(_raising(self._failure), device)
         try:
-            steps = _raising(self._failure) if self._failure else begin()
+            steps = begin()
         except Exception as error:
             steps = _raising(error)
         return self._start(steps, device)
@@ -224,8 +233,10 @@ class Reducer:
             job.future.set_exception(error)
 
     def _fail(self, error: Exception) -> None:
-        unknown = KVStoreError(f"an earlier all-reduce failed: {error!r}")
-        self._failure = error.fresh() if isinstance(error, KVStoreError) else unknown
+        if isinstance(error, KVStoreError):
+            self._failure = error.fresh()
+        else:
+            self._failure = KVStoreError(f"an earlier all-reduce failed: {error!r}")
         traceback.clear_frames(error.__traceback__)  # gloo closes its connections only when nothing refers to them
         if self._channel is not None:
             self._channel.close()
@@ -265,7 +276,8 @@ class Reducer:
         yield from all_reduce(cut, coder, self._rail_channel(), self._machine)
         if values is not flat:
             flat.copy_(values)
-        if (nonfinite := coder.finish()) is not None and self._params.on_nonfinite == "refuse":
+        nonfinite = coder.finish()
+        if nonfinite is not None and self._params.on_nonfinite == "refuse":
             ranks = self._layout.machines[nonfinite]
             raise NonFiniteError(
                 f"the gradient of rank {' or '.join(map(str, ranks))} holds NaN or infinity, among the parameters "
@@ -281,7 +293,9 @@ class Reducer:
         return self._channel
 
     def _rail_channel(self) -> BaseChannel | None:
-        return self._open() if self._machine is None else self._machine.rail
+        if self._machine is None:
+            return self._open()
+        return self._machine.rail
 
     def _warm_up(self) -> None:
         if not self._warm:
@@ -313,20 +327,25 @@ def _raising(error: Exception) -> Steps[Any]:
 def _run_until_waiting(steps: Steps[T]) -> tuple[Future[Any] | None, T | None]:
     """Return the future that the steps have to wait for, or else their result."""
     try:
-        while (arrival := next(steps)) is None or arrival.done():
-            pass
+        while True:
+            arrival = next(steps)
+            if arrival is not None and not arrival.done():
+                return arrival, None
     except StopIteration as end:
         return None, end.value
-    return arrival, None
 
 
 def _queued_work(device: torch.device) -> Any:
     """Return an event after what the device's current stream has queued, or None if it has no streams."""
     module = _stream_module(device)
-    return None if module is None else module.current_stream(device).record_event()
+    if module is None:
+        return None
+    return module.current_stream(device).record_event()
 
 
 def _stream_module(device: torch.device) -> Any:
     """Return the module with the streams of a device, such as `torch.cuda`, or None if it has none."""
-    module = None if device.type == "cpu" else getattr(torch, device.type, None)
-    return module if hasattr(module, "Stream") and hasattr(module, "current_stream") else None
+    module = getattr(torch, device.type, None)
+    if device.type == "cpu" or not hasattr(module, "Stream") or not hasattr(module, "current_stream"):
+        return None
+    return module

@@ -179,7 +179,8 @@ class Hierarchy:
                 start(foreign, None)
             for key, empty in foreign.items():
                 self._peers.send(self._owners[key], key, rounds[key], _with_residual(empty))
-            if direct := {key: value for key, value in values.items() if key not in arrays}:
+            direct = {key: value for key, value in values.items() if key not in arrays}
+            if direct:
                 start(direct, [outs[key] for key in direct])
             if owned:
                 yield from self._reduce_owned(owned, rounds, totals, start, place)
@@ -214,7 +215,8 @@ class Hierarchy:
             raise
         sums = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
         totals |= {key: total for key, total in sums.items() if total is not None}
-        if incomplete := {key: value for key, value in empty.items() if key not in totals}:
+        incomplete = {key: value for key, value in empty.items() if key not in totals}
+        if incomplete:
             start(incomplete, None)  # a peer has aborted the round or exited, and the servers report which
         if not totals:
             return
@@ -248,7 +250,8 @@ class Hierarchy:
         """Return the machine's sum as a new array; None if a gradient is missing."""
         gradients = {self._rank: own.reshape(-1)}
         for peer in self._others:
-            if (data := self._peers.take(peer, key, round).data) is not None:
+            data = self._peers.take(peer, key, round).data
+            if data is not None:
                 gradients[peer] = data.view(own.dtype)
         if len(gradients) < len(self._peers.ranks):
             return None

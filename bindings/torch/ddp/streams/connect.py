@@ -55,7 +55,8 @@ def fastest(channel: Channel, timeout: timedelta) -> BaseChannel:
 
     Every rank calls it. `timeout` is the process group's. Raises as `exchange`, and ParameterError for a bad variable.
     """
-    if (round_trip := channel.round_trip()) < FAR:
+    round_trip = channel.round_trip()
+    if round_trip < FAR:
         return channel
     machines = channel.find_hosts(host_fingerprint())
     rechecks = range(int(_DOUBTFUL_ROUND_TRIP / round_trip))
@@ -106,18 +107,24 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
 def own_host(secret: str) -> str:
     """Return the address of gloo's or NCCL's interface, else that on the route to the master. Raises AddressError."""
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or _nccl_interface()
-    master = os.environ.get("MASTER_ADDR") or ("" if interface else socket.gethostname())
+    master = os.environ.get("MASTER_ADDR", "")
+    if not master and not interface:
+        master = socket.gethostname()
     try:
         return advertised_host(Config(root_uri=master, interface=interface, secret=secret))
     except AddressError as error:  # its text names the variables of stores
-        lacking = f"address on interface {interface!r}" if interface else f"route to {master!r}"
-        raise AddressError(f"it has no {lacking}") from error
+        if interface:
+            raise AddressError(f"it has no address on interface {interface!r}") from error
+        raise AddressError(f"it has no route to {master!r}") from error
 
 
 def _nccl_interface() -> str:
     """Return the first interface that NCCL_SOCKET_IFNAME selects: it lists prefixes, or names after '='."""
     wanted, names = os.environ.get("NCCL_SOCKET_IFNAME", ""), [name for _, name in socket.if_nameindex()]
-    patterns = wanted[1:].split(",") if wanted.startswith("=") else [f"{part}*" for part in wanted.split(",") if part]
+    if wanted.startswith("="):
+        patterns = wanted[1:].split(",")
+    else:
+        patterns = [f"{prefix}*" for prefix in wanted.split(",") if prefix]
     return next((name for pattern in patterns for name in fnmatch.filter(names, pattern)), "")
 
 
@@ -181,7 +188,8 @@ def _warn(
 ) -> None:
     causes = []
     for dialer, dialed in itertools.permutations(pair):
-        if (gateway := offers[dialed].gateway) is None:
+        gateway = offers[dialed].gateway
+        if gateway is None:
             causes.append(f"Rank {ranks[dialed]} does not listen: {offers[dialed].problem}.")
         elif dialed in links[dialer]:
             problem = links[dialer][dialed].problem or "no response"
@@ -190,5 +198,7 @@ def _warn(
         "ranks %d and %d cannot open parallel connections, so gradients are sent by gloo, "
         "which is several times slower on a long link. %s Set GLOO_SOCKET_IFNAME to the interface that leads to the "
         "other machines, and KVSTORE_GATEWAY_PORT to a range of open ports, one for each rank of the machine",
-        ranks[pair[0]], ranks[pair[1]], " ".join(causes),
-    )  # fmt: skip
+        ranks[pair[0]],
+        ranks[pair[1]],
+        " ".join(causes),
+    )
