@@ -72,8 +72,8 @@ def as_fingerprint(sums: NDArray) -> list[float] | None:
     fractional = sums[sums != np.round(sums)]
     if not np.isfinite(sums).all() or len(np.unique(fractional)) < DISTINCT:
         return None
-    # This keeps only the digits that float32 has, which halves the length in JSON.
-    return [float(str(total)) for total in sums]
+    fingerprint: list[float] = sums.tolist()
+    return fingerprint
 
 
 class FirstPushes:

@@ -7,12 +7,15 @@ import zlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
 
+import numpy as np
+
 import torch
+from kvstore.bindings.torch.ddp.channel import BaseChannel
 from kvstore.bindings.torch.ddp.plan import Entry, Gradient
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
-from kvstore.group.group import Group
 from kvstore.group.identical_batches import (
+    BLOCKS,
     Fingerprints,
     as_fingerprint,
     block_sums,
@@ -55,8 +58,10 @@ class FingerprintExchange:
     In most jobs that takes one all-gather. All ranks see the same fingerprints, so they all stop at the same one.
     """
 
-    def __init__(self) -> None:
-        self._exchanges_left = _MOST_EXCHANGES
+    def __init__(self, world_size: int) -> None:
+        self._exchanges_left = 0
+        if world_size > 1:
+            self._exchanges_left = _MOST_EXCHANGES
         self._fingerprints: dict[int, Fingerprints] = {}
         self._watched: str | None = None
         """A parameter of the bucket that is compared again in the next step. DDP may rebuild its buckets."""
@@ -71,15 +76,11 @@ class FingerprintExchange:
             return False
         return self._watched is None or any(gradient.name == self._watched for gradient in gradients)
 
-    def compare(self, group: Group, flat: Tensor, gradients: Sequence[Gradient]) -> None:
-        """Compare a tensor before it is summed. Blocks, and raises as `BaseChannel.exchange`."""
+    def compare(self, channel: BaseChannel, flat: Tensor, gradients: Sequence[Gradient]) -> None:
+        """Compare a tensor before it is summed. Blocks, and raises as `exchange`."""
         self._exchanges_left -= 1
-        own = None
-        if len(flat):
-            own = as_fingerprint(block_sums(flat, torch).cpu().numpy())
-        gathered = group.all_gather(own, "the first gradients", list[float] | None)
-        found = {rank: fingerprint for rank, fingerprint in gathered.items() if fingerprint is not None}
-        if len(found) < min(2, group.size):
+        found = _all_gather_fingerprints(channel, flat)
+        if len(found) < 2:
             self._watched = None  # zeros or constants, so the next bucket is tried
             return
 
@@ -88,7 +89,21 @@ class FingerprintExchange:
             self._fingerprints.setdefault(rank, {})[push_name(bucket, self._exchanges_left)] = fingerprint
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
         warning = identical_batches_warning(self._fingerprints)
-        if warning and group.rank == 0:
+        if warning and channel.rank == 0:
             log.warning("%s", warning)
         if warning or not may_be_identical(self._fingerprints):
             self._exchanges_left = 0
+
+
+def _all_gather_fingerprints(channel: BaseChannel, flat: Tensor) -> dict[int, list[float]]:
+    """Return the fingerprints of the ranks that have one. They are sent as bits, so their size is always the same."""
+    own = np.zeros(BLOCKS, np.float32)
+    if len(flat):
+        sums = block_sums(flat, torch).cpu().numpy()
+        own[: len(sums)] = sums
+    found = {}
+    for rank, bits in enumerate(channel.all_gather_numbers(own.view(np.int32).tolist())):
+        fingerprint = as_fingerprint(np.array(bits, np.int32).view(np.float32))
+        if fingerprint is not None:
+            found[rank] = fingerprint
+    return found

@@ -88,7 +88,7 @@ class Reducer:
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
-        self._fingerprints = FingerprintExchange()
+        self._fingerprints = FingerprintExchange(world_size)
         self._segment = 0
         self._share_bytes = 0
         self._wait_seconds = 0.0
