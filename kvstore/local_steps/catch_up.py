@@ -39,14 +39,14 @@ class CatchUp:
     def __init__(self, kv: KVStore, fragments: Partition, round_deadline: float | None) -> None:
         self._kv = kv
         self._fragments = fragments
-        self._round_deadline = round_deadline
+        self.round_deadline = round_deadline
         self.is_behind = kv.participation.is_behind(())
         self.has_announced = False
 
     def announce(self, starting: list[Fragment], step: int, final: bool = False) -> None:
         """Announce that this worker is at `step`, and is about to push the fragments in `starting`."""
         keys, pushed = pull_targets(self._fragments), pull_targets(starting)
-        self._kv.participation.announce(keys, pushed, step, final, self._round_deadline)
+        self._kv.participation.announce(keys, pushed, step, final, self.round_deadline)
         self.has_announced = True
 
     def after_round(self, ended: list[Fragment]) -> None:

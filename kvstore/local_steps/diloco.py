@@ -163,7 +163,6 @@ class LocalSteps:
         self.kvstore = kv
         self.sync_every = self.every = every
         self.delay = delay
-        self.round_deadline = deadline
         self.catch_ups = 0
         """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
@@ -287,6 +286,15 @@ class LocalSteps:
             record_round(self.kvstore, self.steps)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self._catch_up_if_behind(arrays)
+
+    @property
+    def round_deadline(self) -> float | None:
+        """The seconds for which this worker's next rounds stay open, or None."""
+        return self._catch_up.round_deadline
+
+    @round_deadline.setter
+    def round_deadline(self, seconds: float | None) -> None:
+        self._catch_up.round_deadline = seconds
 
     @property
     def syncs_next(self) -> bool:
