@@ -21,14 +21,14 @@ class Checkpoints:
         periodic: whether the job has a directory for periodic checkpoints.
         resuming: whether this worker started from a checkpoint with `--resume`. False on a replacement worker.
         elastic: whether workers may join and leave the job (`--max-workers`).
-        is_newcomer: whether this worker enters the training midway without a checkpoint of its own: a replacement, or
-            one that had no file in the checkpoint from which an elastic job resumed.
+        lacks_own_checkpoint: whether this worker enters the training midway without a checkpoint of its own: a
+            replacement, or one that had no file in the checkpoint from which an elastic job resumed.
     """
 
     periodic = False
     resuming = False
     elastic = False
-    is_newcomer = False
+    lacks_own_checkpoint = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
         """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
@@ -36,6 +36,11 @@ class Checkpoints:
         self.registry = Registry()
         self._save = save
         self._group: Group = SingleProcessGroup()
+
+    @property
+    def is_newcomer(self) -> bool:
+        """An earlier name of `lacks_own_checkpoint`."""
+        return self.lacks_own_checkpoint
 
     @property
     def periodic_due(self) -> bool:

@@ -84,7 +84,7 @@ class RegisteredState:
         if data is not None:
             source = f"the checkpoint of round {store.joined_at}" if store.joined_at else "the loaded checkpoint"
             restore(data, f"the entry for {label} in {source}")
-        elif store.replaces or self._checkpoints.is_newcomer:
+        elif self._checkpoints.lacks_own_checkpoint:
             self._restore_replacement(stateful, name, label)
         elif store.joined_at:
             text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"

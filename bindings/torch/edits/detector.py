@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -56,8 +56,6 @@ class Edits:
         self._parameters = parameters
         self._enabled = check_switch(enabled)
         self._tracks: dict[str, _Track] = {}
-        self.on_update: Callable[[dict[str, Tensor]], object] | None = None
-        """Gets the tensors of each external update at once, before a step changes them."""
         self.untracked: list[Tensor] = []
         """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
         self._updates: dict[str, None] = {}
@@ -99,8 +97,6 @@ class Edits:
         large = self._large(others, len(found) - len(tables)) if others else []
         updates = self._undone_if_resumed(large + tables if 2 * len(large) > len(found) - len(tables) else large, found)
         self._updates |= dict.fromkeys(updates)
-        if updates and self.on_update is not None:
-            self.on_update({name: as_stored(tensors[name]) for name in updates})
         return updates
 
     def fingerprints(self) -> dict[str, Tensor]:

@@ -8,19 +8,24 @@ only worker, and the other processes are followers. Under FSDP2 every process is
 |---|---|
 | `binding` | the public class, which every process has |
 | `layout` | decides which processes form replicas, and which are workers |
-| `wrappers` | finds DDP and FSDP2 around a model, and narrows DDP to a replica |
+| `wrappers` | the DDP wrappers and FSDP2 sharding of a model; narrows DDP to a replica |
 | `exclusion` | finds the tensors that DDP leaves to each rank |
+| `optimizers` | the inner optimizers |
 | `replica` | collectives within a replica |
+| `steps` | the part of `step` and `finish` that every process runs |
 | `worker` | the rounds, in a process that is a worker |
-| `notices` | lets workers inform each other without waiting |
-| `checks` | verifies after a round that all workers saved a checkpoint, or edited frozen parameters |
+| `link` | gives all processes of a replica the outcome of each call of their worker |
+| `edit_observer` | observes the optimizers, and reports loaded weights to the worker |
+| `round_facts` | the small table that each round carries |
+| `checkpoint_check` | warns if some replicas have not saved their part of a checkpoint |
+| `collectives` | warns of a script's frequent collectives between replicas |
 | `final_state` | gives all workers the same `state_dict` in `finish` |
 | `recovery` | resets optimizers and buffers after a replica was left out of a round |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `store_view` | `local.kvstore` in a replica of several processes |
-| `replacement` | schedulers of a worker that replaces a lost one |
+| `replacement` | advances the schedulers of a worker that has joined, or was late |
 
-Checkpoints are written and restored in `bindings/torch/checkpoint/local_steps.py`.
+Checkpoints are written and restored in `bindings/torch/checkpoint/local_steps*.py`.
 """
 
 from kvstore.bindings.torch.local_steps.binding import LocalSteps

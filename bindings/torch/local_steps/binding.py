@@ -2,48 +2,39 @@
 
 from __future__ import annotations
 
-import logging
 import tempfile
-import time
-import zlib
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import nullcontext
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 
-import msgspec
 from msgspec import Meta
 
-from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
-from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, CheckpointReader, CheckpointWriter
-from kvstore.bindings.torch.edits import check_switch, fingerprint
-from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
+from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
+from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
+from kvstore.bindings.torch.edits import check_switch
+from kvstore.bindings.torch.local_steps.edit_observer import EditObserver
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
+from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.recovery import recover
-from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.samples import Samples
+from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
+from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.local_steps.wrappers import reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ClosedError, ConfigError, MismatchError
+from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
 from torch.optim import Optimizer
-
-log = logging.getLogger("kvstore")
-C = TypeVar("C", CheckpointReader, CheckpointWriter)
 
 
 class LocalSteps:
@@ -101,8 +92,8 @@ class LocalSteps:
             optimizer: the inner optimizer, or a sequence of them; () if there is none yet (see `add_optimizer`). Its
                 steps are observed to detect edits, and its state is reset if the replica is faulty. `register_state`
                 includes it in checkpoints. With None, all optimizers of the process are hooked and searched for.
-            ddp: the DDP wrapper, or a sequence of them, if `model` neither is nor contains it; () if there is none.
-                With None, a process that has a process group is searched for wrappers of the model.
+            ddp: the DDP wrapper, or a sequence of them, if `model` neither is nor contains it; () if there is none
+                (see `add_ddp`). With None, a process that has a process group is searched for wrappers.
             kvstore: a synchronous store, or the name of one; no other binding may use it.
             replica_size: the number of consecutive ranks to which a DDP over all processes is narrowed. None: each
                 machine is a replica, or each process if there is only one machine.
@@ -140,32 +131,20 @@ class LocalSteps:
         if round_deadline is not None and layout.sharded:
             raise refused("round_deadline", round_deadline, "None for a sharded model, whose shards must stay in step")
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
-        self._worker: Worker | None = None
-        self._status = WorkerStatus()
-        """That of this process's worker, or of its leader."""
-        self._registered: list[Any] = []
-        """The arguments of `register_state`."""
-        self._leader_registered: list[Any] = []
-        """The objects that the leader has registered for the whole replica, if that has followers."""
+        self._link = WorkerLink(layout, self._parameters)
+        with self._link.call():
+            if layout.store is not None:
+                worker = Worker(layout.store, self._parameters, self._optimizers, settings, sync_frozen)
+                self._link.connect(worker, EditObserver(worker, self._parameters, self._optimizers, detect_edits))
+        self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
+        self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._view: StoreView | None = None
-        self._samples: Samples | None = None
-        self._wait_seconds = 0.0
-        self._watch = CollectiveWatch(layout.near_ranks)
-        self._warned_of_averaging = self._closed = False
-
-        layout.replica.run_on_all_ranks(partial(self._start_worker, settings, sync_frozen, detect_edits))
-        self._run_and_broadcast(lambda worker: [*self._parameters.tensors, *self._parameters.frozen])
-        self._has_periodic_checkpoints = self._run_on_worker(lambda worker: worker.kvstore.checkpoints.periodic)
-        if self._parameters.excluded:
-            self._register([per_process.ExcludedState(self._parameters)], is_excluded_state=True)
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
-            collect = partial(per_process.collect, self._leader_registered)
-            self._view = StoreView(layout, name, before_save=collect, after_load=self._after_store_load)
+            self._view = StoreView(
+                layout, self._link, name, self._checkpoints.before_store_save, self._after_store_load
+            )
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
-        self._catch_up = ScheduleCatchUp(self.kvstore.rank)
-        is_newcomer = self._run_on_worker(lambda worker: worker.kvstore.checkpoints.is_newcomer)
-        self._resumed_without_state = is_newcomer and not self.kvstore.replaces
 
     @staticmethod
     def has_job() -> bool:
@@ -190,12 +169,14 @@ class LocalSteps:
     @property
     def steps(self) -> int:
         """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
-        return self._status.steps if self._worker is None else self._worker.steps
+        if self._link.worker is None:
+            return self._link.status.steps
+        return self._link.worker.steps
 
     @property
     def times_left_out(self) -> int:
         """How often this replica was faulty. It continued from the global weights, with fresh optimizer state."""
-        return self._status.times_left_out
+        return self._link.status.times_left_out
 
     @property
     def excluded(self) -> dict[str, Tensor]:
@@ -211,8 +192,8 @@ class LocalSteps:
             training, including compression and stragglers.
         """
         return {
-            "rounds": self._status.rounds,
-            "total": {**self._status.byte_counts, "wait_seconds": self._wait_seconds},
+            "rounds": self._link.status.rounds,
+            "total": {**self._link.status.byte_counts, "wait_seconds": self._steps.wait_seconds},
         }
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
@@ -221,8 +202,18 @@ class LocalSteps:
         Raises:
             ParameterError: one is not a `torch.optim.Optimizer`, or a framework's wrapper of one.
         """
-        self._check_open()
+        self._link.check_open()
         self._optimizers.add(optimizers)
+
+    def add_ddp(self, wrapper: nn.Module) -> None:
+        """Give a DDP wrapper of the model that was created later, and narrow it. Every rank calls it.
+
+        Raises:
+            ParameterError: it is no DDP wrapper of this model. ConfigError: as in the constructor.
+        """
+        self._refresh()  # the wrapper may have only parameters that are new
+        self._wrappers.add(wrapper, self._parameters)
+        self._refresh()
 
     def register_state(self, *stateful_objects: Any) -> None:
         """Include more of this process's state in checkpoints than the model: `local.register_state(inner, scheduler)`.
@@ -230,9 +221,8 @@ class LocalSteps:
         It takes any object with `state_dict` and `load_state_dict`, and loads its state in a resumed job and on a
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
-        self._register(stateful_objects)
-        self._registered += stateful_objects
-        self._catch_up.add(stateful_objects)
+        self._checkpoints.register(stateful_objects)
+        self._steps.schedules.add(stateful_objects)
 
     keep = register_state
 
@@ -241,9 +231,13 @@ class LocalSteps:
         replica = self._layout.replica
         if len(set(replica.run_on_all_ranks(lambda: f"{size} {seed} {per_step}"))) > 1:
             raise MismatchError("the processes of a replica must give ElasticSampler the same arguments")
-        self._run_on_worker(lambda worker: None if replica.position else worker.share_samples(size, seed))
-        self._samples = Samples(replica, self._worker.sample_rider if self._worker else None, per_step)
-        return self._samples
+        ledger = None
+        with self._link.call() as worker:
+            if worker is not None and replica.position == 0:
+                worker.share_samples(size, seed)
+                ledger = worker.ledger
+        self._steps.samples = Samples(replica, ledger, per_step)
+        return self._steps.samples
 
     def step(self) -> None:
         """Call it after each optimizer step, also one that a GradScaler skipped. Every `sync_every`th call is a round.
@@ -258,20 +252,7 @@ class LocalSteps:
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
-        if self._samples is not None:
-            self._samples.count_step()
-        has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._registered)
-        step, synchronizes = partial(Worker.step, has_registered_optimizer=has_optimizer), self._status.syncs_next
-        catch_ups = self._status.catch_ups
-        self._watch.step(is_round=synchronizes)
-        if synchronizes:
-            self._run_round(step)
-        else:
-            self._run_and_broadcast(step)
-        self._catch_up.observe_step()
-        if self._status.catch_ups > catch_ups or self._resumed_without_state:
-            self._resumed_without_state = False
-            self._catch_up.advance_to(self.steps)
+        self._steps.step()
 
     def finish(self) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
@@ -280,13 +261,18 @@ class LocalSteps:
         `kvstore.LocalSteps.finish`. Raises as `step`.
         """
         self._refresh()
-        self._run_round(Worker.finish)
+        self._steps.finish()
 
     def restart(self, steps: int = 0) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer."""
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
         self._refresh()
-        self._run_and_broadcast(lambda worker: worker.restart(steps))
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.restart(steps)
+                self._link.edits.after_load()
+                worker.equalize()
+                self._link.edits.after_equalize()
         self._unwanted_resume = False
 
     def close(self) -> None:
@@ -294,11 +280,14 @@ class LocalSteps:
 
         It does not `finish`, and DDP stays narrowed. Afterwards only `steps` and `stats` work.
         """
-        if not self._closed:
-            self._run_on_worker(Worker.close)
-            self._closed, self._worker = True, None
-            self._optimizers.close()
-            self._layout.close()
+        if self._link.is_closed:
+            return
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.close()
+        self._link.close()
+        self._optimizers.close()
+        self._layout.close()
 
     def set_weights(self) -> None:
         """Continue from the weights that the model has now; see `kvstore.LocalSteps.set_weights`.
@@ -306,7 +295,10 @@ class LocalSteps:
         Only a loop that updates weights without a `torch.optim.Optimizer` has to call it after loading.
         """
         self._refresh()
-        self._run_and_broadcast(Worker.set_weights)
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.set_weights(worker.trained_names)
+                self._link.edits.after_load()
 
     def rebind(self, model: Source) -> None:
         """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
@@ -326,7 +318,8 @@ class LocalSteps:
         Raises:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
-        self._writer(stateful_objects).save(Path(directory))
+        self._refresh()
+        self._checkpoints.writer(stateful_objects).save(Path(directory))
 
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.
@@ -337,7 +330,8 @@ class LocalSteps:
         Raises:
             CheckpointError: in all processes, if a file is missing, damaged or does not fit.
         """
-        reader = self._checkpoint(CheckpointReader, stateful_objects)
+        self._refresh()
+        reader = self._checkpoints.reader(stateful_objects)
         self._parameters.count_as_trained(reader.read(Path(directory), strict))  # the script may have frozen some again
         self._refresh()
         reader.restore()
@@ -348,135 +342,55 @@ class LocalSteps:
 
         Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
         """
-        return self._writer(stateful_objects).as_dict()
+        self._refresh()
+        return self._checkpoints.writer(stateful_objects).as_dict()
 
     def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
         """Load a result of `checkpoint_dict`, which every process passes. See `load_checkpoint`."""
+        self._link.check_open()
         with tempfile.TemporaryDirectory(prefix="checkpoint_dict.") as folder:
-            self._checkpoint(CheckpointReader, stateful_objects).unpack(state, Path(folder))
+            self._checkpoints.reader(stateful_objects).unpack(state, Path(folder))
             self.load_checkpoint(folder, *stateful_objects, strict=strict)
 
     def state_dict(self) -> dict[str, Any]:
         """Return this process's step count and pending round; see `kvstore.LocalSteps.state_dict`."""
-        return {"steps": self.steps, "sent": {}} if self._worker is None else self._worker.state_dict()
+        if self._link.worker is None:
+            return {"steps": self.steps, "sent": {}}
+        return self._link.worker.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state_dict`; see `kvstore.LocalSteps.load_state_dict`."""
-        self._run_on_worker(lambda worker: worker.load_state_dict(state))
-        if self._samples is not None:
-            self._samples.after_load()
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.load_state_dict(state)
+                self._link.edits.expect_load()
+        if self._steps.samples is not None:
+            self._steps.samples.after_load()
         self._unwanted_resume = False
-
-    def _start_worker(self, settings: Mapping[str, Any], sync_frozen: bool, detect_edits: bool) -> None:
-        if (store := self._layout.store) is not None:
-            self._worker = Worker(
-                store, self._parameters, self._optimizers, settings, sync_frozen=sync_frozen, detect_edits=detect_edits
-            )
-
-    def _run_on_worker(self, action: Callable[[Worker], Any]) -> Any:
-        """Call `action` in the replica's workers, and return the result of this process's. Errors reach all."""
-        self._check_open()
-        worker, replica, position = self._worker, self._layout.replica, self._layout.worker_position
-
-        def run(action: Callable[[Worker], Any]) -> Any:
-            outcomes = replica.run_on_all_ranks(lambda: None if worker is None else (action(worker), worker.status()))
-            result, status = outcomes[position]
-            self._status = msgspec.convert(status, WorkerStatus)
-            if self._view is not None:
-                self._view.round = self._status.rounds
-            return result
-
-        try:
-            return run(action)
-        except Exception:
-            run(lambda worker: None)  # updates the status: a failed round counts as a step too
-            raise
-
-    def _run_and_broadcast(self, action: Callable[[Worker], list[str]]) -> None:
-        """`_run_on_worker` for an action that returns the names of the tensors it wrote. Followers get their values."""
-        written = self._run_on_worker(action)
-        if written and self._layout.has_followers:
-            tensors = {**self._parameters.frozen, **self._parameters.tensors}
-            self._layout.replica.broadcast(tensors[name] for name in written if name in tensors)
-
-    def _run_round(self, action: Callable[[Worker], list[str]]) -> None:
-        began, times_left_out = time.monotonic(), self.times_left_out
-        try:
-            if self._layout.has_followers:
-                self._average_within_replica()
-                if self._has_periodic_checkpoints:
-                    per_process.collect(self._leader_registered)
-            with nullcontext() if self._samples is None else self._samples.round():
-                self._run_and_broadcast(action)
-            if self._worker is None and self.times_left_out > times_left_out:
-                recover(self._parameters, self._optimizers)
-        finally:
-            self._wait_seconds += time.monotonic() - began
-
-    def _average_within_replica(self) -> None:
-        """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
-        self._run_and_broadcast(Worker.detect_external_updates)
-        replica, tensors = self._layout.replica, self._parameters.tensors.values()
-        checksums = replica.run_on_all_ranks(lambda: [zlib.crc32(fingerprint(t).cpu().numpy().data) for t in tensors])
-        if differing := [t for t, *sums in zip(tensors, *checksums, strict=True) if len(set(sums)) > 1]:
-            replica.average(differing)
-            self._run_on_worker(Worker.accept_weights)
-            if self._layout.rank == 0 and not self._warned_of_averaging:
-                self._warned_of_averaging = True
-                log.warning("DDP did not keep the weights of a replica equal, so they are averaged before each round")
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ClosedError("this LocalSteps is closed: create a new one")
 
     def _refresh(self, model: Source | None = None) -> None:
         """Follow changes of the model's structure and of its wrappers, or switch to another `model`."""
-        self._check_open()
+        self._link.check_open()
         reshard(self._parameters.source if model is None else model)
-        if change := self._parameters.refresh(model):
-            self._run_and_broadcast(lambda worker: worker.rebind(change))
+        change = self._parameters.refresh(model)
+        if change is not None:
+            with self._link.call() as worker:
+                if worker is not None:
+                    worker.rebind(change)
+                    self._link.edits.after_rebind(change)
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
             check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
 
-    def _register(self, stateful_objects: Iterable[Any], is_excluded_state: bool = False) -> None:
-        if not self._layout.has_followers:
-            self._run_on_worker(lambda worker: worker.register_state(stateful_objects, is_excluded_state))
-            return
-        replica = self._layout.replica
-        wrapped = [per_process.wrap_for_leader(stateful, replica, self._parameters) for stateful in stateful_objects]
-        if self._run_on_worker(lambda worker: worker.register_state(wrapped, is_excluded_state)):
-            per_process.distribute(wrapped, replica, self._parameters)
-        self._leader_registered += wrapped
-
     def _after_store_load(self) -> None:
-        """Give the followers what `kvstore.load` has restored in their leader."""
-        if self._layout.has_followers:
-            per_process.distribute(self._leader_registered, self._layout.replica, self._parameters)
-            self._layout.replica.broadcast(per_process.shared_buffers(self._parameters).values())
+        self._checkpoints.after_store_load()
         self._after_load()
 
     def _after_load(self) -> None:
-        self._run_and_broadcast(lambda worker: worker.trained_names)
-        if self._samples is not None:
-            self._samples.after_load()
+        with self._link.call() as worker:  # also gives the followers the loaded weights
+            if worker is not None:
+                self._link.edits.after_load()
+        if self._steps.samples is not None:
+            self._steps.samples.after_load()
         self._unwanted_resume = False
         if self._view is not None:
             self._view.refresh()
-
-    def _writer(self, stateful_objects: tuple[Any, ...]) -> CheckpointWriter:
-        if not (stateful_objects or self._registered) and self._optimizers.with_state(self._parameters):
-            log.warning(
-                "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
-                "optimizer when you save and load, or call local.register_state(optimizer)"
-            )
-        return self._checkpoint(CheckpointWriter, stateful_objects)
-
-    def _checkpoint(self, kind: type[C], stateful_objects: Iterable[Any]) -> C:
-        self._refresh()
-        objects = [
-            stateful for stateful in stateful_objects or self._registered if stateful is not self._parameters.source
-        ]
-        objects = [getattr(stateful, "wrapped", stateful) for stateful in objects]
-        if wrong := [stateful for stateful in objects if not hasattr(stateful, "state_dict")]:
-            raise refused("stateful_objects", type(wrong[0]).__name__, "objects with state_dict and load_state_dict")
-        return kind(self._layout, self._worker, self._parameters, objects)

@@ -6,7 +6,9 @@ data, and so do some frozen parameters, such as an EMA teacher's.
 
 from __future__ import annotations
 
+import logging
 import zlib
+from collections.abc import Mapping
 
 import torch
 from kvstore.bindings.torch.broadcast import equalize_workers
@@ -16,12 +18,16 @@ from kvstore.bindings.torch.parameters import Parameters, has_elements
 from kvstore.errors import OperationTimeoutError
 from kvstore.store import KVStore
 
+log = logging.getLogger("kvstore")
+
 
 class FinalState:
     """Remembers enough of the frozen parameters that `equalize` need not copy an unchanged base model to the host."""
 
-    def __init__(self, store: KVStore, parameters: Parameters) -> None:
+    def __init__(self, store: KVStore, parameters: Parameters, round_deadline: float | None) -> None:
         self._store = store
+        # Only a job that can continue without a worker also finishes without one that is late.
+        self._deadline = round_deadline if store.checkpoints.workers_replaceable else None
         self._parameters = parameters
         self._frozen_checksums = self._checksum_frozen()
         """From the last time that the frozen parameters were equal on all workers."""
@@ -43,7 +49,8 @@ class FinalState:
         checksums = self._checksum_frozen()
         own = [name for name, checksum in checksums.items() if checksum != self._frozen_checksums.get(name)]
         try:
-            by_rank = self._store.group_at_round().all_gather(own, "the end of training", set[str])
+            # The first collective of `finish`. The later ones do not wait for a worker that misses its deadline.
+            by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
         except OperationTimeoutError as error:
             text = f"{error}. Call finish() on every rank, after the same step"
             raise OperationTimeoutError(text, **error.facts) from None
@@ -59,3 +66,11 @@ class FinalState:
             if isinstance(tensor, torch.nn.Parameter) and has_elements(tensor):
                 checksums[name] = zlib.crc32(fingerprint(tensor).cpu().numpy().data)
         return checksums
+
+
+def equalize_frozen(store: KVStore, tensors: Mapping[str, torch.Tensor]) -> None:
+    """Give all workers rank 0's values, and warn if they differed. All call it with the same names."""
+    differed = equalize_workers(store, tensors, "edited frozen parameters", unknown_to_joiners=tensors)
+    if differed and store.rank == 0:
+        text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
+        log.warning(text, next(iter(tensors)))

@@ -23,11 +23,16 @@ class ScheduleCatchUp:
         self._per_step: list[Any] = []
         self._others: list[Any] = []
 
+    @property
+    def has_new(self) -> bool:
+        """Whether a scheduler was added since the last `observe_step`."""
+        return bool(self._new)
+
     def add(self, stateful_objects: Iterable[Any]) -> None:
         self._new += [(scheduler, scheduler.last_epoch) for scheduler in filter(is_schedule, stateful_objects)]
 
     def observe_step(self) -> None:
-        """Call it after each training step."""
+        """Call it after the first training step that follows `add`."""
         for scheduler, registered_at in self._new:
             (self._per_step if scheduler.last_epoch == registered_at + 1 else self._others).append(scheduler)
         self._new = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
@@ -12,6 +13,7 @@ import numpy as np
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.edits import fingerprint
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import ConfigError
 from kvstore.group.group import Gathered, Group
@@ -117,15 +119,25 @@ class Replica(Group):
         received = self.broadcast_bytes(data, "the leader's state")
         return np.empty(0, np.uint8) if received is None else received
 
-    def average(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Give all processes the mean of their values, in place."""
-        for tensor in map(as_stored, tensors):
+    def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
+        """Give all processes the mean of each tensor whose values differ, in place. Return whether there is one."""
+        by_process = self.run_on_all_ranks(lambda: [_checksum(tensor) for tensor in tensors])
+        differing = []
+        for index, tensor in enumerate(tensors):
+            if len({checksums[index] for checksums in by_process}) > 1:
+                differing.append(as_stored(tensor))
+        for tensor in differing:
             total = tensor.to(torch.promote_types(tensor.dtype, torch.float32)).contiguous()
             dist.all_reduce(total, group=self._group_for(tensor))
             tensor.copy_(total / self.size)
+        return bool(differing)
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group
+
+
+def _checksum(tensor: torch.Tensor) -> int:
+    return zlib.crc32(fingerprint(tensor).cpu().numpy().data)
 
 
 def _as_text(value: object) -> str:

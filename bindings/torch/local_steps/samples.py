@@ -6,6 +6,7 @@ a checkpoint changes the leader's reader in another way, and the others then cop
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,16 +16,19 @@ from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.reader import Reader
+from kvstore.store import KVStore
+
+log = logging.getLogger("kvstore")
 
 MAX_GROWING_STEPS = 20
 """Prefetching has a fixed depth. A lead that grows in this many steps in a row means a wrong `samples_per_step`."""
 
 
 class Samples:
-    """`rider` is None in all processes but the leader."""
+    """`ledger` is None in all processes but the leader."""
 
-    def __init__(self, replica: Replica, rider: LedgerPiggyback | None, per_step: int) -> None:
-        self._replica, self._rider, self._per_step = replica, rider, per_step
+    def __init__(self, replica: Replica, ledger: LedgerPiggyback | None, per_step: int) -> None:
+        self._replica, self._ledger, self._per_step = replica, ledger, per_step
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
@@ -82,13 +86,24 @@ class Samples:
 
     def _notice_store_load(self) -> None:
         """In a replica of one process, the script may call the store's own `load`, which bypasses the binding."""
-        if self._replica.size == 1 and self._rider is not None and self._rider.reader is not self._reader:
+        if self._replica.size == 1 and self._ledger is not None and self._ledger.reader is not self._reader:
             self.after_load()
 
     def _copy_from_leader(self) -> None:
-        if self._rider is not None:
-            self._reader = self._rider.reader
+        if self._ledger is not None:
+            self._reader = self._ledger.reader
         if self._replica.size > 1:
-            text = self._replica.leader_value(self._rider and msgspec.json.encode(self._reader).decode())
-            if self._rider is None:
+            text = self._replica.leader_value(self._ledger and msgspec.json.encode(self._reader).decode())
+            if self._ledger is None:
                 self._reader = msgspec.json.decode(text, type=Reader)
+
+
+def warn_if_elastic(store: KVStore) -> None:
+    """Call it at the first step of a script without an `ElasticSampler`. One worker that began the job warns."""
+    if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
+        log.warning(
+            "this elastic job has no ElasticSampler. Do not shard the data by rank and num_workers: num_workers counts "
+            "all %d slots (--max-workers), so the shares of vacant slots would stay unread. Use ElasticSampler, or let "
+            "each worker sample from all of the data with a seed of its own",
+            store.num_workers,
+        )

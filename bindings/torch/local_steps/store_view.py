@@ -8,6 +8,7 @@ from os import PathLike, environ, fspath
 from typing import Any
 
 from kvstore.bindings.torch.local_steps.layout import Layout, saved_by_more
+from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.store import open_store
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.launchers.place import foreign_local_rank
@@ -24,12 +25,20 @@ _WORKER_METHODS = (
 
 
 class StoreView:
-    """Behaves like the store of a job in which every process is a worker: `rank` tells processes apart, for example.
+    """Behaves like the store of a job in which every process is a worker: `rank` identifies the process, for example.
 
     Calls that exchange the script's own keys go to such a store, which is created on first use.
     """
 
-    def __init__(self, layout: Layout, name: str, before_save: Callable[[], None], after_load: Callable[[], None]):
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        name: str,
+        before_save: Callable[[], None],
+        after_load: Callable[[], None],
+    ) -> None:
+        self._link = link
         self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
         self.workers = tuple(range(layout.processes))
         self._layout, self._before_save, self._after_load = layout, before_save, after_load
@@ -37,6 +46,10 @@ class StoreView:
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
         self.refresh()
+
+    @property
+    def round(self) -> int:
+        return self._link.status.rounds
 
     @property
     def local_rank(self) -> int:
@@ -64,8 +77,8 @@ class StoreView:
     def refresh(self) -> None:
         """Take the leader's position in the training. All processes of the replica call it."""
         store = self._store
-        state = self._layout.replica.leader_value((store.round, store.joined_at, store.replaces, store.user_state))
-        self.round, self.joined_at, self.replaces, self.user_state = state
+        state = self._layout.replica.leader_value((store.joined_at, store.replaces, store.user_state))
+        self.joined_at, self.replaces, self.user_state = state
 
     def barrier(self) -> None:
         self._layout.replica.barrier("kvstore.barrier")
@@ -80,7 +93,6 @@ class StoreView:
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
         self._layout.replica.run_on_all_ranks(partial(self._load_as_worker, path))
-        self.refresh()
         self._after_load()
 
     def __getattr__(self, name: str) -> Any:

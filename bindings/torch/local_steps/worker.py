@@ -1,13 +1,10 @@
-"""The part of `LocalSteps` in a process that is a worker of a store: the rounds, edits of the model, saved progress.
-
-Methods that overwrite tensors of the model return their names, so that the leader can broadcast them to its followers.
-"""
+"""The part of `LocalSteps` in a process that is a worker of a store: the rounds, and the progress in checkpoints."""
 
 from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -17,12 +14,11 @@ import numpy as np
 
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
-from kvstore.bindings.torch.edits import Edits
-from kvstore.bindings.torch.local_steps.checks import CheckpointCheck, FrozenEditCheck, reconcile_frozen
-from kvstore.bindings.torch.local_steps.final_state import FinalState
-from kvstore.bindings.torch.local_steps.notices import NoticeBoard
+from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
+from kvstore.bindings.torch.local_steps.final_state import FinalState, equalize_frozen
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
+from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
@@ -49,13 +45,20 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     steps: int = 0
     syncs_next: bool = False
     rounds: int = 0
-    catch_ups: int = 0
+    step_jumps: int = 0
+    """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
     byte_counts: dict[str, int] = {}
     times_left_out: int = 0
 
 
 class Worker:
-    """The caller keeps `parameters` up to date, and reports changes of their structure to `rebind`."""
+    """The caller keeps `parameters` up to date, and reports changes of their structure to `rebind`.
+
+    Attributes:
+        facts: the table that is sent with each round.
+        ledger: that of the `ElasticSampler`, if there is one.
+        has_loaded_state: whether the registered objects get their state from a checkpoint.
+    """
 
     def __init__(
         self,
@@ -63,14 +66,13 @@ class Worker:
         parameters: Parameters,
         optimizers: InnerOptimizers,
         settings: Mapping[str, Any],
-        *,
         sync_frozen: bool,
-        detect_edits: bool,
     ) -> None:
         """Give the model rank 0's values, or those of a resumed job. `settings` are passed to `kvstore.LocalSteps`."""
         self.kvstore = store
+        self._parameters = parameters
         self._optimizers = optimizers
-        self._parameters, self._settings = parameters, settings
+        self._settings = settings
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
         try:
@@ -78,12 +80,16 @@ class Worker:
         except BaseException:  # a refused setting must not keep the next `LocalSteps` from the store
             self._keys.release()
             raise
-        self._local.recovery, self._times_left_out = RECOVERY, 0
-        self.sample_rider: LedgerPiggyback | None = None
+        self._local.recovery = RECOVERY
+        self._times_left_out = 0
+        self._earlier_step_jumps = int(store.checkpoints.lacks_own_checkpoint)
+        self.ledger: LedgerPiggyback | None = None
         _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
-        self._just_resumed = self._loaded_checkpoint = bool(store.joined_at)
-        self._warned_of_untracked = False
+        self.has_loaded_state = bool(store.joined_at)
+        self._just_resumed = bool(store.joined_at)
+        self._written = {*parameters.tensors, *parameters.frozen}
+        self._state_dict_pre_hooks: list[Callable[[], None]] = []
         self._byte_counts: dict[str, int] | None = None
         """Cached until the next round, with `_rounds`: the store takes too long to compute them in every step."""
         self._rounds = 0
@@ -96,16 +102,14 @@ class Worker:
             broadcast_tensors(store, parameters.frozen)
             if isinstance(parameters.source, nn.Module):
                 self._registered_state.add(parameters.source)  # its buffers
-        board = NoticeBoard(store)  # also holds all workers until the slowest has received the model
-        self._checkpoint_check = CheckpointCheck(store, board)
-        self._frozen_check = FrozenEditCheck(store, board, parameters, detect_edits)
-        self._final_state = FinalState(store, parameters)
+        self.facts = RoundFacts(store)
+        self._attach_piggybacks()  # a collective, so it also holds all workers until the slowest has the model
+        self._checkpoint_check = CheckpointCheck(store, self.facts)
+        self._final_state = FinalState(store, parameters, self._local.round_deadline)
 
-        if (progress := self._registered_state.add_to_save(PROGRESS, self.progress)) is not None:
+        progress = self._registered_state.add_to_save(PROGRESS, self.progress)
+        if progress is not None:
             self._restore_progress(progress)
-        self._edits = Edits(parameters, resumed=self._just_resumed, enabled=detect_edits)
-        self._edits.on_update = self._local.set_weights
-        optimizers.observe(self._edits)
         self._registered_state.after_load(self._after_store_load)
 
     @property
@@ -113,103 +117,122 @@ class Worker:
         return self._local.steps
 
     @property
+    def sync_every(self) -> int:
+        return self._local.sync_every
+
+    @property
+    def syncs_next(self) -> bool:
+        return self._local.syncs_next
+
+    @property
     def trained_names(self) -> list[str]:
         return list(self._parameters.tensors)
 
     def status(self) -> WorkerStatus:
         if self._byte_counts is None:
-            total = self.kvstore.stats()["total"]
-            self._rounds, self._byte_counts = self.kvstore.round, {name: total[name] for name in _BYTE_COUNTERS}
+            self._rounds = self.kvstore.round
+            self._byte_counts = self._count_bytes()
         return WorkerStatus(
-            self.steps,
-            self._local.syncs_next,
-            self._rounds,
-            self._local.catch_ups,
-            self._byte_counts,
-            self._times_left_out,
+            steps=self.steps,
+            syncs_next=self.syncs_next,
+            rounds=self._rounds,
+            step_jumps=self._earlier_step_jumps + self._local.catch_ups,
+            byte_counts=self._byte_counts,
+            times_left_out=self._times_left_out,
         )
 
-    def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> bool:
-        """Return whether they may have been loaded from a checkpoint."""
-        (self._excluded_state if is_excluded_state else self._registered_state).add(*stateful_objects)
-        return self._loaded_checkpoint or self.kvstore.replaces
+    def take_written(self) -> list[str]:
+        """Return the tensors that got new values since the last call. The leader broadcasts them to its followers."""
+        written = sorted(self._written)
+        self._written.clear()
+        return written
+
+    def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
+        if is_excluded_state:
+            self._excluded_state.add(*stateful_objects)
+        else:
+            self._registered_state.add(*stateful_objects)
+
+    def register_state_dict_pre_hook(self, hook: Callable[[], None]) -> None:
+        """Have `hook` called before this worker's state is read, by `state_dict` or for a checkpoint."""
+        self._state_dict_pre_hooks.append(hook)
 
     def share_samples(self, size: int, seed: int) -> None:
-        rider = LedgerPiggyback(self.kvstore, size, seed, self._local.delay / self._local.sync_every)
-        self._local.attach(rider)
-        self.sample_rider = rider
+        ledger = LedgerPiggyback(self.kvstore, size, seed, self._local.delay / self.sync_every)
+        self._local.attach(ledger)
+        self.ledger = ledger
 
-    def step(self, has_registered_optimizer: bool) -> list[str]:
-        first_after_resume, self._just_resumed = self._just_resumed, False
-        if first_after_resume and not has_registered_optimizer:
+    def before_first_step(self, has_registered_optimizer: bool) -> None:
+        if not self._just_resumed:
+            return
+        # The followers' script may have loaded its initial weights again, over those of the resumed job.
+        self._written.update(self._parameters.tensors)
+        if not has_registered_optimizer:
             log.warning(
                 "this worker's optimizer starts without state, and its learning-rate schedule restarts: "
                 "local.register_state(optimizer, scheduler) includes them in checkpoints"
             )
-        self._registered_state.release_checkpoints()
-        self._excluded_state.release_checkpoints()
-        self._warn_of_untracked_parameters()
-        if self._local.syncs_next:
-            return self._synchronize()
+
+    def step(self) -> None:
+        if not self.syncs_next:
+            self._local.step(self._tensors())
+            return
+        self._before_round()
         self._local.step(self._tensors())
-        updated = self._edits.take()
-        return self.trained_names if first_after_resume else updated  # `Edits` may have undone updates after a resume
+        self._after_round()
+        if self.steps % self.sync_every == 0:
+            self._capture_registered_state()
 
-    def finish(self) -> list[str]:
-        self._prepare_round()
+    def finish(self) -> None:
+        """Take the last round. `equalize` has to follow."""
+        self._before_round()
         self._local.finish(self._tensors())
-        self._recover_if_left_out()
-        self.accept_weights()
-        written = self._equalize()
-        self._capture_registered_state()
-        self._checkpoint_check.flush()
-        return written
+        self._after_round()
 
-    def restart(self, steps: int) -> list[str]:
-        self._checkpoint_check.flush()
+    def restart(self, steps: int) -> None:
+        """Begin a new run from rank 0's trained parameters. `equalize` has to follow."""
         self.release_keys()
-        self._edits.on_update = None
+        self._earlier_step_jumps += self._local.catch_ups
         del self._local  # frees its copies of the model first
         self._local = ArrayLocalSteps(self.kvstore, self._tensors(), **self._settings)
-        if self.sample_rider is not None:
-            self._local.attach(self.sample_rider)
-        self._local.steps, self._local.recovery, self._local.times_left_out = steps, RECOVERY, self._times_left_out
+        self._attach_piggybacks()
+        self._local.steps = steps
+        self._local.recovery = RECOVERY
+        self._local.times_left_out = self._times_left_out
         record_round(self.kvstore, steps)
-        self._edits.on_update = self._local.set_weights
-        self._accept_loaded_weights()
-        return self._equalize()
+        self._after_load()
 
-    def detect_external_updates(self) -> list[str]:
-        """Return the parameters that were loaded or reinitialized since the last step."""
-        self._edits.detect(self._edits.optimized())
-        return self._edits.take()
+    def equalize(self) -> None:
+        """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
+        self._written.update(self._parameters.tensors, self._final_state.equalize())
+        self._capture_registered_state()
+        self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
-    def accept_weights(self) -> None:
-        """Count all changes since `detect_external_updates` as training."""
-        self._edits.accept(self._parameters.tensors)
+    def equalize_frozen(self, names: Iterable[str]) -> None:
+        """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
+        tensors = {name: self._parameters.frozen[name] for name in names}
+        equalize_frozen(self.kvstore, tensors)
+        self._written.update(tensors)
 
-    def set_weights(self) -> list[str]:
-        self._edits.trust_next_edit()
-        self.accept_weights()
-        self._local.set_weights(self._tensors())
-        return self.trained_names
+    def set_weights(self, names: Iterable[str]) -> None:
+        """Continue from the current values of these parameters. It does not communicate."""
+        tensors = {name: as_stored(self._parameters.tensors[name]) for name in names}
+        self._local.set_weights(tensors)
+        self._written.update(tensors)
 
-    def rebind(self, change: Change) -> list[str]:
+    def rebind(self, change: Change) -> None:
         """Exchange the parameters that the model has now."""
         is_split = any(map(_is_split, self._parameters.tensors.values()))
         if is_split and not self._was_sharded and self.kvstore.num_workers > 1:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
         self._local.rebind(self._tensors())
         _TRAINED_KEYS[self.kvstore].update(change.defined)
-        self._edits.accept(change.defined)
-        self._edits.detect(change.replaced)
-        reconcile_frozen(self.kvstore, change.frozen)
-        self._frozen_check.accept(change.frozen)
-        return [*self._parameters.tensors, *self._parameters.frozen]
+        self.equalize_frozen(change.frozen)
+        self._written.update(self._parameters.tensors, self._parameters.frozen)
 
     def close(self) -> None:
         """Leave the store to the next binding."""
-        self._checkpoint_check.flush()
+        self._checkpoint_check.check_now(self.kvstore.group)
         self.release_keys(include_trained=True)
         self._keys.release()
 
@@ -228,7 +251,8 @@ class Worker:
         return min(lacking | (self._parameters.tensors.keys() - set(trained_names)), default=None)
 
     def state_dict(self) -> dict[str, Any]:
-        self._edits.detect(self._edits.optimized())
+        for hook in self._state_dict_pre_hooks:
+            hook()
         state = self._local.state_dict()
         for part in ("sent", "loaded"):
             state[part] = {key: like(_host_template(array), array) for key, array in state[part].items()}
@@ -236,7 +260,6 @@ class Worker:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._local.load_state_dict(state)
-        self._edits.trust_next_edit()
 
     def progress(self) -> dict[str, Any]:
         """Return this worker's weights and `state_dict`. It waits for a round in flight."""
@@ -249,59 +272,55 @@ class Worker:
         return f"{progress['counts']['checksum']} {'' if self._settings['balance'] else self.steps}"
 
     def announce_checkpoint(self, directory: Path) -> None:
-        """Tell the other workers that this one saves now. A warning follows later if they have not saved too."""
-        common_steps = 0 if self._settings["balance"] else self.steps
-        self._checkpoint_check.note_checkpoint(directory, self.steps // self._local.sync_every, common_steps)
+        """Note that this worker saves now. A warning follows later if the others have not saved too."""
+        if self._settings["balance"]:
+            self._checkpoint_check.note_checkpoint(directory, steps=0)  # the workers' step counts differ
+        else:
+            self._checkpoint_check.note_checkpoint(directory, self.steps)
 
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""
         self._restore_progress(progress)
-        self._accept_loaded_weights()
+        self._after_load()
 
-    def _synchronize(self) -> list[str]:
-        """Take a step that begins or ends a round."""
-        local = self._local
-        self._prepare_round()
-        self._frozen_check.before_round(self.steps // local.sync_every)
-        local.step(self._tensors())
-        self._recover_if_left_out()
-        self.accept_weights()
-        if self.steps % local.sync_every == 0:
-            self._edits.end_window()
-            self._capture_registered_state()
-        completed_intervals = (self.steps - local.delay) // local.sync_every
-        self._checkpoint_check.after_round(completed_intervals)
-        return [*self._parameters.tensors, *self._frozen_check.after_round(completed_intervals)]
+    def _attach_piggybacks(self) -> None:
+        if self.kvstore.num_workers > 1:
+            self._local.attach(self.facts)
+        if self.ledger is not None:
+            self._local.attach(self.ledger)
 
-    def _recover_if_left_out(self) -> None:
+    def _before_round(self) -> None:
+        self._byte_counts = None
+        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
+        self._registered_state.release_checkpoints()
+        self._excluded_state.release_checkpoints()
+
+    def _after_round(self) -> None:
+        self._written.update(self._parameters.tensors)
         if self._local.times_left_out > self._times_left_out:
             self._times_left_out = self._local.times_left_out
             recover(self._parameters, self._optimizers)
+        self._checkpoint_check.after_round()
 
-    def _prepare_round(self) -> None:
-        self._byte_counts = None
-        self.detect_external_updates()
-        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
+    def _count_bytes(self) -> dict[str, int]:
+        """`LocalSteps.stats` reports the traffic of the model, so the table of facts is left out."""
+        stats = self.kvstore.stats()
+        of_facts = stats["keys"].get(self.facts.key, {})
+        return {name: stats["total"][name] - of_facts.get(name, 0) for name in _BYTE_COUNTERS}
 
     def _capture_registered_state(self) -> None:
         self._registered_state.round_ended()
         self._excluded_state.round_ended()
-
-    def _equalize(self) -> list[str]:
-        frozen = self._final_state.equalize()
-        self._frozen_check.accept(self._parameters.frozen)
-        self.detect_external_updates()  # this worker may have received weights that rank 0 had loaded
-        return [*self._parameters.tensors, *frozen]
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
         self._local.load_state_dict(progress["counts"] | arrays)
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
 
-    def _accept_loaded_weights(self) -> None:
-        self._edits.trust_next_edit()
-        self.accept_weights()
-        self._byte_counts, self._just_resumed = None, False
+    def _after_load(self) -> None:
+        self._written.update(self._parameters.tensors)
+        self._byte_counts = None
+        self._just_resumed = False
 
     def _after_store_load(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
@@ -312,18 +331,7 @@ class Worker:
             counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.sync_every)}
             progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
         self.restore(progress)
-        self._loaded_checkpoint = True
-
-    def _warn_of_untracked_parameters(self) -> None:
-        untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
-        if untracked and not self._warned_of_untracked:
-            self._warned_of_untracked = True
-            log.warning(
-                "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
-                "between ranks. If the ranks share them, call local.rebind(model) on every rank. If each rank has its "
-                "own, create LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
-                len(untracked), tuple(untracked[0].shape),
-            )  # fmt: skip
+        self.has_loaded_state = True
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: as_stored(tensor) for name, tensor in self._parameters.tensors.items()}

@@ -33,17 +33,22 @@ class Wrappers:
         self._given: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
         """An ordered set: all processes must handle the wrappers in the same order."""
         if given is None:
-            given = []
-        elif isinstance(given, nn.Module) or not isinstance(given, Iterable):
+            return
+        if isinstance(given, nn.Module) or not isinstance(given, Iterable):
             given = [given]
-        for module in given:
-            found = _contained_in(module)  # `torch.compile` may be around the wrapper
-            if not found:
-                allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
-                raise refused("ddp", type(module).__name__, allowed)
-            if not any(_reduces_some(ddp, parameters) for ddp in found):
-                raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
-            self._given.update(dict.fromkeys(found))
+        for wrapper in given:
+            self.add(wrapper, parameters)
+
+    def add(self, wrapper: nn.Module, parameters: Parameters) -> None:
+        """Raises as the constructor."""
+        found = _contained_in(wrapper)  # `torch.compile` may be around it
+        if not found:
+            allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
+            raise refused("ddp", type(wrapper).__name__, allowed)
+        if not any(_reduces_some(ddp, parameters) for ddp in found):
+            raise refused("ddp", "the wrapper of another model", "one that has some of the trained parameters")
+        self._given.update(dict.fromkeys(found))
+        self._are_given = True
 
     def of(self, parameters: Parameters, known: Container[Any] = ()) -> list[Any]:
         """Return the wrappers that all-reduce some of these parameters, except the `known` ones."""

@@ -58,13 +58,13 @@ class DistCheckpoints(Checkpoints):
         """The rounds of the training before this job."""
         self.resumption: Resumption | None = None
         replacement = self._member.incarnation > 0
-        self.elastic, self.is_newcomer = bool(config.max_workers), replacement
+        self.elastic, self.lacks_own_checkpoint = bool(config.max_workers), replacement
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
             if not replacement:
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint))
-                self.is_newcomer = self.elastic and bool(self.resumption.restorer.own_file_problem)
+                self.lacks_own_checkpoint = self.elastic and bool(self.resumption.restorer.own_file_problem)
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
         self._writer = PeriodicWriter(self._worker(), config, machine, self.round_offset, self.periodic and sync)
@@ -87,7 +87,7 @@ class DistCheckpoints(Checkpoints):
         state = super().register(name, entry)
         if entry.serialize_periodic is not None:
             self._writer.include(entry)
-        is_missed = state is None and entry.restore is not None and not (entry.replicated or self.is_newcomer)
+        is_missed = state is None and entry.restore is not None and not (entry.replicated or self.lacks_own_checkpoint)
         if self.resumption is not None and is_missed:
             self.resumption.restorer.warn_of_own_file()
         return state

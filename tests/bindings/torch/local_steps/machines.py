@@ -5,6 +5,7 @@ They have a process group and nothing else, as under Lightning's launcher. With 
 """
 
 import copy
+import gc
 import io
 import logging
 import os
@@ -20,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import kvstore
 from kvstore.bindings.torch import LocalSteps
+from tests.bindings.torch.local_steps.calls import recorded_calls
 
 FOLDER, NESTED = Path(sys.argv[1]), "nested" in sys.argv
 EXACT = {"sync_every": 4, "outer_merge": "mean", "compression_params": None}
@@ -133,7 +135,8 @@ def check_ddp():
     assert net.seen == 1 and "averaged" not in logged.getvalue()
     size = 4 * len(flat(net))
     assert local.stats()["total"]["sent_bytes"] == 2 * size and local.stats()["total"]["wait_seconds"] > 0
-    assert local.kvstore.stats()["total"]["sent_bytes"] == (0 if rank % 2 else 2 * size)
+    facts = 2 * 4 * 8  # each round carries four integers for each replica
+    assert local.kvstore.stats()["total"]["sent_bytes"] == (0 if rank % 2 else 2 * (size + facts))
     assert torch.equal(flat(copy.deepcopy(ddp)), flat(net))
     torch.save(ddp, io.BytesIO())
 
@@ -248,6 +251,39 @@ def check_resized_buffers():
     local.close()
 
 
+def check_given_objects_need_no_search():
+    """Only the leaders load weights, which their hooks notice. The followers have to get them too."""
+    for is_wrapped in (False, True):
+        net = model(1)
+        ddp, optimizer = DistributedDataParallel(net), sgd(net)
+        with recorded_calls() as calls:
+            if is_wrapped:
+                local = LocalSteps(ddp, optimizer=optimizer, **EXACT)
+            else:
+                local = LocalSteps(net, optimizer=optimizer, ddp=ddp, **EXACT)
+            assert local.replica_size == 2
+            train(ddp, optimizer, local, 2)
+            if rank % 2 == 0:
+                net.load_state_dict(model(2).state_dict())
+            optimizer.step()
+            local.step()
+            check_one_model(net, flat(model(2)))
+            if not is_wrapped:
+                del ddp
+                gc.collect()
+                ddp = DistributedDataParallel(net)
+                local.add_ddp(ddp)
+                assert dist.get_world_size(ddp.process_group) == 2
+                with pytest.raises(kvstore.ParameterError, match="the wrapper of another model"):
+                    local.add_ddp(DistributedDataParallel(model(0)))
+            train(ddp, optimizer, local, 6)
+            local.save_checkpoint(FOLDER / "given")
+            local.finish()
+            local.close()
+        assert not calls.within("compat/discovery.py")
+    logged.truncate(0)
+
+
 def check_fsdp():
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -301,7 +337,9 @@ dist.init_process_group("gloo", init_method=f"file://{FOLDER}/met{rank - own}", 
 if NESTED:
     check_nested()
 else:
-    os.environ |= {"NODE_RANK": "0", "MASTER_ADDR": "127.0.0.1", "DMLC_NUM_SERVER": "1"}
+    os.environ |= {"NODE_RANK": str(rank // 2), "MASTER_ADDR": "127.0.0.1", "DMLC_NUM_SERVER": "1"}
+    check_given_objects_need_no_search()  # first, since a search leaves its global hooks behind
+    os.environ["NODE_RANK"] = "0"
     check_fsdp()
     os.environ["NODE_RANK"] = str(rank // 2)
     check_excluded()

@@ -14,7 +14,7 @@ from kvstore.errors import CheckpointError, ClosedError, ConfigError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps import checks  # noqa: E402
+from kvstore.bindings.torch.local_steps import checkpoint_check  # noqa: E402
 
 GOLDEN = Path(__file__).with_name("checkpoint_v1")
 
@@ -29,7 +29,8 @@ class Run:
             weight.data.copy_(torch.arange(weight.numel()).sin().view_as(weight) / 4)
         self.optimizer = torch.optim.Adam(self.net.parameters(), 0.01)
         self.net[0].requires_grad_(not frozen)
-        self.local = LocalSteps(self.net, kvstore=store, **{"sync_every": 4, "compression_params": None} | settings)
+        settings = {"sync_every": 4, "compression_params": None} | settings
+        self.local = LocalSteps(self.net, kvstore=store, optimizer=self.optimizer, **settings)
 
     def train(self, until):
         while self.local.steps < until:
@@ -132,8 +133,7 @@ def test_saving_waits_for_no_other_replica(make_job, tmp_path, caplog):
 @pytest.mark.parametrize("end", ["close", "exit"])
 def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp_path, caplog, monkeypatch, end):
     at_exit = []
-    monkeypatch.setattr(checks, "LAST_CHECKPOINT_TIMEOUT", 0)
-    monkeypatch.setattr(checks, "AtExit", lambda close: (at_exit.append(close), Mock())[1])
+    monkeypatch.setattr(checkpoint_check, "AtExit", lambda close: (at_exit.append(close), Mock())[1])
 
     def work(store):
         run = Run(store).train(3)
@@ -144,9 +144,41 @@ def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp
             run.local.close()
         elif store.rank == 0:
             at_exit[0](False)
+        else:
+            store.close()
 
     make_job(2, 1).parallel(work)
     assert f"{tmp_path} is incomplete: replica 1 did not save" in caplog.text
+
+
+def test_a_replica_that_exits_long_before_another_reports_no_missing_part(make_job, tmp_path, caplog, monkeypatch):
+    at_exit, has_exited = {}, threading.Event()
+    monkeypatch.setattr(checkpoint_check, "EXIT_DEADLINE", 0.5)
+    monkeypatch.setattr(
+        checkpoint_check, "AtExit", lambda close: (at_exit.update({threading.get_ident(): close}), Mock())[1]
+    )
+
+    def work(store):
+        run = Run(store).train(4)
+        run.local.save_checkpoint(tmp_path, run.optimizer)
+        assert store.rank == 1 or has_exited.wait(60)
+        at_exit[threading.get_ident()](False)
+        store.close()
+        has_exited.set()
+
+    make_job(2, 1).parallel(work)
+    assert "incomplete" not in caplog.text
+
+
+def test_a_vacant_slot_is_not_a_missing_part(make_job, tmp_path, caplog):
+    def work(store):
+        run = Run(store).train(2)
+        run.local.save_checkpoint(tmp_path, run.optimizer)
+        run.train(4).local.save_checkpoint(tmp_path, run.optimizer)
+        run.local.close()
+
+    make_job(3, 1, max_workers=3, initial_workers=2, min_workers=1).parallel(work)
+    assert "incomplete" not in caplog.text
 
 
 def test_a_dictionary_is_complete_without_a_process_group(make_job):

@@ -8,7 +8,7 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
+from kvstore.bindings.torch import DistributedOptimizer, ElasticSampler, LocalSteps  # noqa: E402
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def train(store, until):
     model = torch.nn.Linear(4, 3)
     optimizer = torch.optim.Adam(model.parameters())
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-    local = LocalSteps(model, 4, store, compression_params=None)
+    local = LocalSteps(model, 4, store, compression_params=None, optimizer=optimizer)
     local.register_state(optimizer, schedule)
     began = local.steps, int(optimizer.state[model.bias].get("step", 0))
     while local.steps < until:
@@ -44,8 +44,8 @@ def test_resumed_worker_without_a_file_borrows_or_restarts_its_optimizer(elastic
     resumed = elastic(2, resume=resume_text(latest_whole(tmp_path)), **settings)
     first, second = resumed.parallel(lambda store: train(store, 16))
     assert first == second and second[:3] == (8, 8 * has_files, 16)
-    told = "loads the state of Adam from rank 0's" if has_files else "starts without the state of Adam"
-    assert f"rank 1 is new to the training, and {told}" in caplog.text
+    outcome = "loads the state of Adam from rank 0's" if has_files else "starts without the state of Adam"
+    assert f"rank 1 is new to the training, and {outcome}" in caplog.text
 
 
 def test_model_that_only_the_workers_hold_is_refused(elastic):
@@ -58,3 +58,16 @@ def test_num_workers_counts_slots(elastic):
     job = elastic(2)
     job.parallel(lambda store: train(store, 4))
     assert [(store.num_workers, store.workers) for store in 2 * job.stores] == [(3, (0, 1))] * 4
+
+
+@pytest.mark.parametrize(("is_elastic", "has_sampler"), [(True, False), (True, True), (False, False)])
+def test_one_worker_warns_once_against_sharding_by_rank(make_job, elastic, caplog, is_elastic, has_sampler):
+    def work(store):
+        local = LocalSteps(torch.nn.Linear(4, 3), 2, store, optimizer=())
+        indices = iter(ElasticSampler(range(100), local, samples_per_step=1) if has_sampler else range(100))
+        for _ in range(5):
+            next(indices)
+            local.step()
+
+    (elastic(2) if is_elastic else make_job(2, 1)).parallel(work)
+    assert caplog.text.count("Do not shard the data by rank and num_workers") == int(is_elastic and not has_sampler)

@@ -114,3 +114,14 @@ def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_jo
 
     _, net = make_job(2, 1).parallel(start)
     assert torch.equal(net[2].weight, model(1)[2].weight) and torch.equal(net[3].weight, model(0)[3].weight)
+
+
+def test_a_frozen_layer_can_be_edited_again_and_again(make_job):
+    def train(store):
+        run = Run(store, frozen=True, delay=2)
+        for seed in (1, 3):
+            run.net[2].load_state_dict(model(seed + store.rank)[2].state_dict())
+            run.train(2 * EVERY + 2 * (seed == 1))
+            assert torch.equal(run.net[2].weight, model(seed)[2].weight)
+
+    make_job(2, 1).parallel(train)

@@ -1,0 +1,42 @@
+"""What a worker has done since its last round, which all workers should have done too. The rounds carry it."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from kvstore.piggyback import Piggyback
+from kvstore.store import KVStore
+
+
+class Fact(IntEnum):
+    """The columns of the table. Each is 0 until the worker sets it."""
+
+    PRESENT = 0
+    """Always 1. The row of a slot that is vacant, or whose worker was lost or late, is all zeros."""
+    CHECKPOINT_ROUND = 1
+    CHECKPOINT_STEP = 2
+    """One more than the step count at the last `save_checkpoint`."""
+    FROZEN_EDIT = 3
+    """A checksum of the names of the frozen parameters that the worker has edited."""
+
+
+class RoundFacts(Piggyback):
+    """A row of facts for each worker. No step waits for it, and it costs no round trip."""
+
+    def __init__(self, store: KVStore) -> None:
+        super().__init__("facts", (store.num_workers, len(Fact)))
+        self._rank = store.rank
+        self.set(Fact.PRESENT, 1)
+
+    def set(self, fact: Fact, value: int) -> None:
+        """Send this value with every round from now on."""
+        self.own[self._rank, fact] = value
+
+    def clear(self, fact: Fact) -> None:
+        """Stop sending a fact, and forget the values that were received."""
+        self.set(fact, 0)
+        self.result[:, fact] = 0
+
+    def received(self, fact: Fact) -> dict[int, int]:
+        """Return the values of the workers that counted in the last completed round, by rank."""
+        return {rank: int(row[fact]) for rank, row in enumerate(self.result) if row[Fact.PRESENT]}

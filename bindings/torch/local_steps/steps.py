@@ -1,0 +1,124 @@
+"""What every process of a replica does in `LocalSteps.step` and `finish`, around the call of its worker."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
+from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
+from kvstore.bindings.torch.local_steps.layout import Layout
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.recovery import recover
+from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
+from kvstore.bindings.torch.local_steps.samples import Samples, warn_if_elastic
+from kvstore.bindings.torch.local_steps.worker import Worker
+from kvstore.bindings.torch.parameters import Parameters
+
+log = logging.getLogger("kvstore")
+
+
+class ReplicaSteps:
+    """`samples` is set if there is an `ElasticSampler`. `wait_seconds` is the time spent in rounds."""
+
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        parameters: Parameters,
+        optimizers: InnerOptimizers,
+        checkpoints: ReplicaCheckpoints,
+    ) -> None:
+        self.samples: Samples | None = None
+        self.schedules = ScheduleCatchUp(layout.rank)
+        self.wait_seconds = 0.0
+        self._layout = layout
+        self._link = link
+        self._parameters = parameters
+        self._optimizers = optimizers
+        self._checkpoints = checkpoints
+        self._watch = CollectiveWatch(layout.near_ranks)
+        self._step_jumps = 0
+        """How many of the worker's `step_jumps` the schedulers have followed."""
+        self._has_stepped = False
+        self._warned_of_averaging = False
+
+    def step(self) -> None:
+        link = self._link
+        if self.samples is not None:
+            self.samples.count_step()
+        if not self._has_stepped:
+            self._before_first_step()
+        if link.worker is not None:
+            link.edits.count_local_step()
+        is_round = link.syncs_next
+        self._watch.step(is_round)
+
+        if is_round:
+            with self._round() as worker:
+                if worker is not None:
+                    link.edits.before_round()
+                    worker.step()
+                    link.edits.after_round()
+        else:
+            with link.call() as worker:
+                if worker is not None:
+                    worker.step()
+
+        if self.schedules.has_new:
+            self.schedules.observe_step()
+        if link.status.step_jumps > self._step_jumps:
+            self._step_jumps = link.status.step_jumps
+            self.schedules.advance_to(link.status.steps)
+
+    def finish(self) -> None:
+        with self._round() as worker:
+            if worker is not None:
+                self._link.edits.detect()
+                worker.finish()
+                self._link.edits.accept()
+                worker.equalize()
+                self._link.edits.after_equalize()
+
+    def _before_first_step(self) -> None:
+        self._has_stepped = True
+        has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._checkpoints.registered)
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.before_first_step(has_optimizer)
+                if self.samples is None:
+                    warn_if_elastic(worker.kvstore)
+
+    @contextmanager
+    def _round(self) -> Iterator[Worker | None]:
+        """`WorkerLink.call`, with the part that every process of the replica has in a round."""
+        began = time.monotonic()
+        times_left_out = self._link.status.times_left_out
+        try:
+            if self._layout.has_followers:
+                self._average_within_replica()
+                self._checkpoints.before_round()
+            with ExitStack() as stack:
+                if self.samples is not None:
+                    stack.enter_context(self.samples.round())
+                yield stack.enter_context(self._link.call())
+            if self._layout.is_follower and self._link.status.times_left_out > times_left_out:
+                recover(self._parameters, self._optimizers)
+        finally:
+            self.wait_seconds += time.monotonic() - began
+
+    def _average_within_replica(self) -> None:
+        """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
+        with self._link.call() as worker:
+            if worker is not None:
+                self._link.edits.detect()  # weights that only the leader has loaded are broadcast, not averaged
+        if not self._layout.replica.average_differing(self._parameters.tensors.values()):
+            return
+        if worker is not None:
+            self._link.edits.accept()
+        if self._layout.rank == 0 and not self._warned_of_averaging:
+            self._warned_of_averaging = True
+            log.warning("DDP did not keep the weights of a replica equal, so they are averaged before each round")
