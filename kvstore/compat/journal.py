@@ -1,18 +1,18 @@
-"""The first format of the gossip journal: it has link speeds, and each worker's address in place of its `Register`."""
+"""The two formats of the gossip journal that had no version number.
+
+The first has link speeds. The second stores each worker's registration message, as it was sent in those releases.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
-from kvstore.compression.codec import CHUNK_ELEMENTS
-from kvstore.network.messages import Register
 from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, Known
-from kvstore.shared_types import Role
 
 
 class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A worker in a `FirstJournal`."""
+    """A worker in the first format."""
 
     rank: int
     endpoint: str
@@ -20,34 +20,75 @@ class FirstKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pid: int
     schema: str
 
+    def migrate(self) -> Known:
+        return Known(rank=self.rank, endpoint=self.endpoint, host=self.host, pid=self.pid, schema=self.schema)
 
-class FirstJournal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """See `Journal`. The speeds are not needed, since workers measure them again."""
+
+class Registration(msgspec.Struct, frozen=True):
+    """The fields of a stored message that are still needed. The others differ between releases."""
+
+    rank: int | None
+    endpoint: str
+    host: str
+    pid: int
+
+
+class SecondKnown(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A worker in the second format."""
+
+    rank: int
+    register: Registration
+    schema: str
+
+    def migrate(self) -> Known:
+        return Known(
+            rank=self.rank,
+            wanted_rank=self.register.rank,
+            endpoint=self.register.endpoint,
+            host=self.register.host,
+            pid=self.register.pid,
+            schema=self.schema,
+        )
+
+
+class OldJournal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The fields that both formats share with `Journal`."""
 
     job: str
     settings: str
     schema: str
     round: int
     ranks: int
-    workers: list[FirstKnown]
-    speeds: list[list[float]]
     final: Result | None = None
 
 
+class FirstJournal(OldJournal, frozen=True, kw_only=True):
+    """The speeds are not needed, since workers measure them again."""
+
+    workers: list[FirstKnown]
+    speeds: list[list[float]]
+
+
+class SecondJournal(OldJournal, frozen=True, kw_only=True):
+    """The format up to release 170fa16."""
+
+    workers: list[SecondKnown]
+
+
 def migrate_journal(text: bytes) -> Journal | None:
-    """Convert a journal of the first format. Return None if `text` is not one."""
-    try:
-        old = msgspec.json.decode(text, type=FirstJournal)
-    except msgspec.DecodeError:
-        return None
-    workers = []
-    for known in old.workers:
-        register = Register(
-            role=Role.WORKER, endpoint=known.endpoint, host=known.host, pid=known.pid, settings=old.settings,
-            num_workers=old.ranks, num_servers=0, chunk_elements=CHUNK_ELEMENTS,
-        )  # fmt: skip
-        workers.append(Known(known.rank, register, known.schema))
-    return Journal(
-        job=old.job, settings=old.settings, schema=old.schema, round=old.round, ranks=old.ranks, workers=workers,
-        final=old.final,
-    )  # fmt: skip
+    """Convert a journal of an earlier format. Return None if `text` is not one."""
+    for layout in (FirstJournal, SecondJournal):
+        try:
+            old: FirstJournal | SecondJournal = msgspec.json.decode(text, type=layout)
+        except msgspec.DecodeError:
+            continue
+        return Journal(
+            job=old.job,
+            settings=old.settings,
+            schema=old.schema,
+            round=old.round,
+            ranks=old.ranks,
+            workers=[known.migrate() for known in old.workers],
+            final=old.final,
+        )
+    return None

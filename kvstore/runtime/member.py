@@ -290,13 +290,25 @@ class Member:
         return [Send(SCHEDULER, Exited(role=self.role, rank=self.rank, code=1, incarnation=self.incarnation))]
 
     def _registration(self) -> Register:
+        rank = self.wanted_rank
+        if self.joined:
+            rank = self.rank
         return Register(
-            role=self.role, endpoint=self.endpoint, rank=self.rank if self.joined else self.wanted_rank,
-            num_workers=self.config.num_workers, num_servers=self.config.num_servers,
-            chunk_elements=self.config.chunk_elements, pid=self.pid, host=self.host, settings=self.settings,
-            job=self.job, round=self.round, incarnation=self.incarnation, trains=self.trains,
-            vacant=[gone for gone in self.roster.gone() if gone.vacant],
-        )  # fmt: skip
+            role=self.role,
+            endpoint=self.endpoint,
+            rank=rank,
+            num_workers=self.config.num_workers,
+            num_servers=self.config.num_servers,
+            chunk_elements=self.config.chunk_elements,
+            pid=self.pid,
+            host=self.host,
+            settings=self.settings,
+            job=self.job,
+            round=self.round,
+            incarnation=self.incarnation,
+            trains=self.trains,
+            roster=self.roster.as_message(),
+        )
 
     def _begin(self, message: Start) -> list[Action]:
         first = not self.joined

@@ -22,10 +22,11 @@ class SlotState(StrEnum):
     """The state of a slot, which is a role and a rank. The values appear in `ProcessStatus`."""
 
     VACANT = "vacant"  # never taken, or given up on purpose
-    JOINING = "joining"  # reserved by a process that waits for the start
+    RECONNECTING = "reconnecting"  # a restarted scheduler waits for its process; shown as active
     ACTIVE = "active"
     LEFT = "left"  # its process has finished
     LOST = "lost"
+    JOINING = "joining"  # only in `ProcessStatus`: a process that waits for the start, and has no slot yet
 
 
 @dataclass(frozen=True)

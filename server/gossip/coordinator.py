@@ -1,25 +1,25 @@
-"""The coordinator of a gossip job: a pure machine that decides who exchanges with whom in each round.
+"""The coordinator of a gossip job: a pure state machine that decides who exchanges with whom in each round.
 
 Theory of operation
 
 A gossip job has no servers. Each worker trains a model of its own, and in each round averages a small part of it with
 one other worker (SAPS-PSGD, Algorithm 1; arXiv:2002.09692). The coordinator chooses these pairs, and never sees a
-model. `kvstore/gossip/worker.py` tells the workers' side, and `kvstore/network/messages/gossip.py` lists the messages.
+model. `kvstore/gossip/worker.py` is the workers' side, and `kvstore/network/messages/gossip.py` lists the messages.
 
 The coordinator is also the job's scheduler. Its base class `Membership` decides who is in the job, here by the policy
-that the job outlasts its workers and that a lost worker may come back. A worker that is in has one of four phases.
+that the job continues without a lost worker, which may return. A worker that is in has one of four phases.
 
 A worker begins by *preparing*: it gets its first model, from rank 0 or from a worker that has one by now. When its list
 of keys is complete, it sends `Ready` with a hash of names, shapes and dtypes. A worker with another model than the job
 is refused, because it could not exchange anything with the others. The first round waits until all workers are ready.
 Workers that join later wait for nobody, and nobody waits for them.
 
-A worker that is *training* takes part in every round. The coordinator pairs these workers, tells each of them its peer
+A worker that is *training* takes part in every round. The coordinator pairs these workers, sends each of them its peer
 (`Round`), and waits for their answers (`RoundEnd`). A round ends when all have answered, or at a deadline that follows
 from the time that the last rounds took. A worker that has not answered by then is *suspect*. The next rounds begin
 without it, until it answers. So a slow worker delays the others once, not in every round.
 
-A worker that wants the final model, or trains no more, sends `Finish` and is *done*. `gather` tells what happens
+A worker that wants the final model, or trains no more, sends `Finish` and is *done*. `gather` describes what happens
 then. A worker that trains on after the final model sends `Ready` again.
 
     preparing --Ready--> training --no answer to a Round--> suspect --RoundEnd--> training
@@ -46,27 +46,33 @@ from msgspec import structs
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, MismatchError
 from kvstore.gossip.settings import GossipSettings
-from kvstore.network.messages import Ack, AllGather, Barrier, Exited, Message, Register, Roster, Start, Status
+from kvstore.network.messages import Ack, AllGather, Barrier, Beat, Exited, Message, Register, Start, Status
 from kvstore.network.messages.gossip import AskSource, Finish, Ready, Result, RoundEnd
+from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
 from kvstore.server.gossip.journal import Journal, Known
 from kvstore.server.gossip.training import Training
 from kvstore.server.gossip.workers import Phase, Worker, Workers
-from kvstore.server.scheduler.admission import ranks, refusal
+from kvstore.server.scheduler import admission
+from kvstore.server.scheduler.collective import Participants
 from kvstore.server.scheduler.membership import Membership, failed
-from kvstore.server.scheduler.process import Policy, Process, State, listed, place
+from kvstore.server.scheduler.process import Identity, Process, listed
+from kvstore.server.scheduler.roster import Event, Slot, SlotTable
 from kvstore.shared_types import Frame, Role
 
 
 class Coordinator(Membership):
-    """The scheduler of one gossip job. `training` runs its rounds, and is replaced when the job starts."""
+    """The scheduler of one gossip job.
 
-    policy = Policy(outlasts=True, returns=True)
-    process_type = Worker
+    Attributes:
+        training: runs the rounds. It is replaced when the job starts.
+        ranks: how many ranks have been given out. A rank is never given twice.
+    """
 
     def __init__(self, config: Config, job: str) -> None:
-        super().__init__(structs.replace(config, num_servers=0), job)
-        self.workers = Workers()
+        self.workers = Workers({rank: Worker(Role.WORKER, rank) for rank in range(config.num_workers)})
+        super().__init__(structs.replace(config, num_servers=0), job, SlotTable(self.workers, servers={}))
+        self.ranks = config.num_workers
         self.training = Training(self.config, "{}", self.workers)
         self._missed: dict[int, JoinError] = {}
         """For each rank that ended before the job was complete, the error that all others get."""
@@ -78,10 +84,10 @@ class Coordinator(Membership):
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
         match message:
             case AskSource() | Ready() | RoundEnd() | Finish():
-                process = self.member(sender, message, now)
-                if isinstance(process, KVStoreError):
-                    return [failed(sender, process)]
-                actions = self._receive_training(process, message, now)
+                slot = self.member(sender, message, now)
+                if isinstance(slot, KVStoreError):
+                    return [failed(sender, slot)]
+                actions = self._receive_training(self.workers[slot.rank], message, now)
             case _:
                 actions = list(super().receive(sender, message, frames, now))
         return actions + self._advance(now)
@@ -94,144 +100,189 @@ class Coordinator(Membership):
         self.training.gathering.extend(now)
 
     def journal(self) -> Journal | None:
-        """Return what the next coordinator needs to go on; None before the job has begun."""
+        """Return what the next coordinator needs to continue; None before the job has begun."""
         if not self.started:
             return None
-        training = self.training
-        known = [Known(worker.rank, worker.register, worker.schema) for worker in self.workers.among()]
         return Journal(
-            job=self.job, settings=training.settings_text, schema=training.schema, round=training.round,
-            ranks=self.ranks, workers=known, final=self.final,
-        )  # fmt: skip
+            job=self.job,
+            settings=self.training.settings_text,
+            schema=self.training.schema,
+            round=self.training.round,
+            ranks=self.ranks,
+            workers=[_journal_entry(worker) for worker in self.workers.among()],
+            final=self.final,
+        )
 
     def resume(self, journal: Journal, now: float) -> None:
-        """Take the place of the coordinator that wrote the journal; workers count as silent until they come back."""
+        """Take the place of the coordinator that wrote the journal; workers count as silent until they return."""
         self.started, self.ranks = True, journal.ranks
         for known in journal.workers:
-            self.workers[known.rank] = worker = Worker(
-                node=f"(worker {known.rank})", register=known.register, rank=known.rank, schema=known.schema,
-                state=State.ACTIVE, phase=Phase.SUSPECT, last_seen=now, reachable=False,
-            )  # fmt: skip
-            self.processes[worker.node] = worker
+            worker = self.workers.slot(known.rank)
+            self.table.apply(worker, Event.RESTORE, now)
+            worker.identity = Identity(known.wanted_rank, known.endpoint, known.host, known.pid)
+            worker.schema = known.schema
+            worker.phase = Phase.SUSPECT
+        if not journal.workers:  # they had all fallen silent, so the job waits for them as for any lost worker
+            for worker in self.workers.values():
+                self.table.apply(worker, Event.RESTORE, now)
+                self.table.apply(worker, Event.LOSE, now)
         self.training = Training(self.config, journal.settings, self.workers)
         self.training.resume(journal, now)
-        if not journal.workers:  # they had all fallen silent
-            self._finish_at = now + self.absence
 
-    # --- coming ----------------------------------------------------------------------------------------------------
+    # --- joining ---------------------------------------------------------------------------------------------------
 
-    def refusal_of(self, register: Register) -> KVStoreError | None:
-        """Return why a process may not join, if there is a reason. All workers need the same settings."""
+    def check(self, register: Register) -> None:
+        """Raise an error if a process may not join. All workers need the same settings."""
         if self._missed:
-            return next(iter(self._missed.values()))
-        who = f"{register.role} ({place(register)})"
+            raise next(iter(self._missed.values())).fresh()
+        who = admission.applicant(register)
         if register.role is not Role.WORKER or not register.settings:
-            return JoinError(f"{who} requires a job with servers, but this job is for workers that use 'dist_gossip'")
-        expected = register.settings if not self.started or register.job else self.training.settings_text
-        return settings_error(who, register.settings, expected) or refusal(
-            self.config, self.processes.values(), register, started=self.started, job=self.job, policy=self.policy
-        )
+            raise JoinError(f"{who} requires a job with servers, but this job is for workers that use 'dist_gossip'")
+        expected = register.settings  # before the start, this only checks that they can be parsed
+        if self.started and not register.job:
+            expected = self.training.settings_text
+        if error := settings_error(who, register.settings, expected):
+            raise error
+        if register.job:
+            self._check_returning(register)
+        elif not self.started:
+            admission.check_settings(self.config, register)
+            admission.check_before_start(self.config, self.rendezvous.of_role(Role.WORKER), register)
+
+    def _check_returning(self, register: Register) -> None:
+        """A worker that returns may have a new node id, so it is recognized by its endpoint."""
+        running = ""
+        if self.started:
+            running = self.job
+        if register.job != running or register.rank is None:
+            who = admission.applicant(register)
+            raise JoinError(f"{who} belongs to job {register.job!r}, but this scheduler runs job {running!r}")
+        holder = self.workers.get(register.rank)
+        if holder is not None and holder.identity is not None and holder.endpoint != register.endpoint:
+            raise admission.rank_taken(register, holder.describe())
 
     def start_job(self, now: float) -> list[Action]:
         """Start the job, in which all workers are there by now, unless their settings differ."""
-        expected = ranks(self.config, self.processes.values(), Role.WORKER)
-        processes = {rank: self.processes[node] for node, rank in expected.items()}
-        settings = processes[0].register.settings
-        for _, process in sorted(processes.items()):
-            if error := settings_error(process.describe(), process.register.settings, settings):
+        registers = {rank: process.register for process, rank in self.rendezvous.assignments()}
+        settings = registers[0].settings
+        for _, register in sorted(registers.items()):
+            if error := settings_error(admission.describe(register), register.settings, settings):
                 return self._send_away(error)
-        for rank, process in processes.items():
-            process.rank = rank
-            self._keep(process)
         self.training = Training(self.config, settings, self.workers)
         return super().start_job(now)
 
-    def _keep(self, process: Process) -> Worker:
-        assert isinstance(process, Worker)
-        self.workers[process.rank] = process
-        return process
-
     def _send_away(self, error: KVStoreError) -> list[Action]:
-        """Tell all workers that the job cannot start like this. They may try again."""
-        waiting = list(self.processes)
-        self.processes.clear()
+        """Answer all waiting workers that the job cannot start like this. They may try again."""
+        waiting = list(self.rendezvous.processes)
+        self.rendezvous.processes.clear()
         return [failed(node, error) for node in waiting]
 
-    def let_in(self, process: Process, register: Register, now: float) -> list[Action]:
-        """Let a worker in. A worker that comes back tells the last round that it took part in."""
-        worker = self._keep(process)
+    def admit(self, process: Process, now: float) -> list[Action]:
+        """Give a returning worker its slot, and a new worker a new one, whichever rank it asks for."""
+        register = process.register
+        if register.job and register.rank is not None:
+            return self.register_again(self.workers.slot(register.rank), process, now)
+        return self._occupy(self.workers.slot(self.ranks), Event.ADMIT, process, now)
+
+    def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
+        if slot.state is SlotState.LEFT:
+            return []  # the message was in flight when the worker left
+        return self._occupy(self.workers[slot.rank], Event.RETURN, process, now)
+
+    def _occupy(self, worker: Worker, event: Event, process: Process, now: float) -> list[Action]:
+        """Let a worker into the running job. One that returns reports the last round that it took part in."""
+        self.table.occupy(worker, event, process, now)
+        self.ranks = max(self.ranks, worker.rank + 1)
+        register = process.register
         if register.job:
             worker.round = max(worker.round, register.round)
             if register.round > self.training.round:  # the journal was behind, and one more round may have begun
                 self.training.round = register.round + 1
         worker.phase = Phase.PREPARING
-        self.training.waiting.discard(worker.rank)  # it may still tell how its round went
-        return super().let_in(process, register, now)
+        worker.skipped_turns = None
+        self.training.waiting.discard(worker.rank)  # it may still report how its round went
+        return self.send_start(worker, now)
 
-    def tell_start(self, process: Process, now: float, lost: int | None = None) -> list[Action]:
-        """Tell a worker its rank, and from whom it gets the model. `lost` is a source that did not hand it over.
+    def send_start(self, slot: Slot, now: float, lost: int | None = None) -> list[Action]:
+        """Send a worker its rank, and from whom it gets the model. `lost` is a source that did not hand it over.
 
-        If nobody has the model, the worker is out, and those who wait for its model are told.
+        If no worker has the model, the worker is out, and so is not awaited as a source itself.
         """
         try:
-            source = self.workers.source_for(self.workers[process.rank], lost)
+            source = self.workers.source_for(self.workers[slot.rank], lost)
         except JoinError as error:
-            return [failed(process.node, error), *self.remove([process], State.LEFT, now)]
+            return [failed(slot.node, error), *self.remove([slot], Event.LEAVE, now)]
+        peer = None
         if source is not None:
             source.served += 1
+            peer = source.peer
         start = Start(
-            job=self.job, rank=process.rank, settings=self.training.settings_text, round=self.training.round,
-            num_workers=len(self.workers.among()), source=None if source is None else source.peer,
-        )  # fmt: skip
-        return [Send(process.node, start)]
-
-    def waited_for(self) -> tuple[str, list[Process]]:
-        """Say for whom the job waits, and return the processes to tell. The first round waits for all models."""
-        if not self.started:
-            return super().waited_for()
-        slow = [worker.rank for worker in self.workers.among() if not worker.schema] if not self.training.round else []
-        text = (
-            f"training starts when all workers have initialized their model; missing: worker {listed(slow)}"
-            if slow
-            else ""
+            job=self.job,
+            rank=slot.rank,
+            settings=self.training.settings_text,
+            round=self.training.round,
+            num_workers=len(self.workers.among()),
+            source=peer,
         )
-        return text, [*self.workers.among(Phase.TRAINING)] if slow else []
+        return [Send(slot.node, start)]
 
-    # --- in the job ------------------------------------------------------------------------------------------------
+    def waiting(self) -> tuple[str, list[str]]:
+        """After the start, the first round waits for all models."""
+        if not self.started:
+            return super().waiting()
+        if self.training.round:
+            return "", []
+        slow = [worker.rank for worker in self.workers.among() if not worker.schema]
+        if not slow:
+            return "", []
+        text = f"training starts when all workers have initialized their model; missing: worker {listed(slow)}"
+        return text, [worker.node for worker in self.workers.among(Phase.TRAINING)]
 
-    def beat(self, process: Process, now: float) -> list[Action]:
+    # --- running ---------------------------------------------------------------------------------------------------
+
+    def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
         """Answer a heartbeat, and repeat what the worker has not confirmed."""
-        if process.state is not State.ACTIVE:
-            return super().beat(process, now)
-        worker = self.workers[process.rank]
+        answer = super().beat(slot, message, now)
+        worker = self.workers[slot.rank]
+        if not worker.is_live:
+            return answer
         if worker.phase is Phase.PREPARING and worker.schema:
-            return self.tell_start(process, now)  # a Register came late, after its Ready, and the Start was lost
-        return [*super().beat(process, now), *self.training.repeat(worker, now)]
+            return self.send_start(worker, now)  # a Register came late, after its Ready, and the Start was lost
+        return [*answer, *self.training.repeat(worker, now)]
 
-    def call(self, process: Process, message: Barrier | AllGather, now: float) -> list[Action]:
-        """Take part in a barrier or an agreement. A worker that is still catching up neither waits nor is awaited."""
-        if self.training.round and self.workers[process.rank].phase is Phase.PREPARING:
-            return [Send(process.node, Ack(sequences=[message.sequence]))]
-        return self._expect() + super().call(process, message, now)
+    def call(self, slot: Slot, message: Barrier | AllGather, now: float) -> list[Action]:
+        """Take part in a barrier or an all-gather. A worker that is still catching up neither waits nor is awaited."""
+        worker = self.workers[slot.rank]
+        if self.training.round and worker.phase is Phase.PREPARING:
+            return [Send(worker.node, Ack(sequences=[message.sequence]))]
+        actions = self.update_collectives()
+        if worker.skipped_turns is None:  # it joined late, so align its count of barriers with the job's
+            worker.skipped_turns = self._collective.turn - message.turn
+        return actions + super().call(worker, structs.replace(message, turn=message.turn + worker.skipped_turns), now)
 
-    def _expect(self) -> list[Action]:
-        """Tell the barriers which workers they wait for, and answer those that are complete now."""
-        needed = (Phase.TRAINING, Phase.SUSPECT, Phase.DONE) if self.training.round else tuple(Phase)
-        return self.answers(self._collective.expect({worker.rank for worker in self.workers.among(*needed)}))
+    def participants(self) -> Participants:
+        workers = self.workers.among()
+        if self.training.round:
+            workers = [worker for worker in workers if worker.phase is not Phase.PREPARING]
+        return Participants({worker.rank for worker in workers})
 
     def _receive_training(
-        self, process: Process, message: AskSource | Ready | RoundEnd | Finish, now: float
+        self, worker: Worker, message: AskSource | Ready | RoundEnd | Finish, now: float
     ) -> list[Action]:
-        training, worker = self.training, self.workers[process.rank]
+        training = self.training
         match message:
             case AskSource():
-                return self.tell_start(process, now, message.lost)
+                return self.send_start(worker, now, message.lost)
             case Ready():
                 training.gathering.leave(worker.rank)
                 return self._ready(worker, message.schema, now)
             case Finish():
-                refused = self._ready(worker, message.schema, now) if worker.phase is Phase.PREPARING else []
-                return refused + ([*training.finish(worker, message, now)] if worker.live else [])
+                actions: list[Action] = []
+                if worker.phase is Phase.PREPARING:
+                    actions += self._ready(worker, message.schema, now)
+                if worker.is_live:
+                    actions += training.finish(worker, message, now)
+                return actions
             case RoundEnd():
                 training.end_round(worker, message, now)
         return []
@@ -246,16 +297,19 @@ class Coordinator(Membership):
         refused = [
             failed(stranger.node, MismatchError(f"{stranger.describe()} {text}", rank=stranger.rank))
             for stranger in strangers
+            if stranger.process is not None
         ]
-        return refused + self.remove(strangers, State.LEFT, now)
+        return [*refused, *self.remove(strangers, Event.LEAVE, now)]
 
     def _advance(self, now: float) -> list[Action]:
         if not self.started:
             return []
         actions: list[Action] = [*self.training.advance(now)]
-        return actions + (self._expect() if self._collective.waits else [])
+        if self._collective.waits:  # phases change without an event of the roster
+            actions += self.update_collectives()
+        return actions
 
-    # --- going -----------------------------------------------------------------------------------------------------
+    # --- leaving ---------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
         """Note that a process has ended. If a worker ends before the job is complete, the job never will be."""
@@ -266,12 +320,12 @@ class Coordinator(Membership):
         self.finished = len(self._missed) == self.config.num_workers
         return self._send_away(error)
 
-    def farewell(self, removed: Sequence[Process]) -> list[Action]:
-        """Tell of removed workers at once where somebody may wait for them. The others learn it at their next beat."""
-        workers = [self.workers[process.rank] for process in removed]
+    def announce(self, removed: Sequence[Slot]) -> list[Action]:
+        """Send the roster at once to the workers that may wait for a removed one. Others get it at their next beat."""
+        workers = [self.workers[slot.rank] for slot in removed]
         for worker in workers:
             self.training.leave(worker)
-        roster = Roster(gone=list(self.gone.values()))
+        roster = self.roster()
         waiting = [*self.workers.among(Phase.PREPARING), *self.training.peers_of(workers)]
         return [Send(worker.node, roster) for worker in waiting]
 
@@ -283,8 +337,24 @@ class Coordinator(Membership):
         if not self.started:
             return status
         phases = {worker.rank: str(worker.phase) for worker in self.workers.among()}
-        processes = [structs.replace(shown, state=phases.get(shown.rank, shown.state)) for shown in status.processes]
+        processes = [
+            structs.replace(shown, state=phases.get(shown.rank, shown.state))
+            for shown in status.processes
+            if self.workers[shown.rank].identity is not None  # a journal omits the workers that were out
+        ]
         return structs.replace(status, processes=processes, gossip=self.training.status())
+
+
+def _journal_entry(worker: Worker) -> Known:
+    identity = worker.identity or Identity()
+    return Known(
+        rank=worker.rank,
+        wanted_rank=identity.wanted_rank,
+        endpoint=identity.endpoint,
+        host=identity.host,
+        pid=identity.pid,
+        schema=worker.schema,
+    )
 
 
 def settings_error(who: str, settings: str, expected: str) -> MismatchError | None:

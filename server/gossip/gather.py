@@ -10,7 +10,7 @@ sends `Agreed`, and only then do their users see the model.
 
 If a worker of the tree is lost, or another one calls late, a new attempt follows. A second sum would differ from the
 first, which some user may have seen already. So once any worker has a final model, that worker becomes the root, and
-hands it down unchanged. Models are summed anew only for workers that have trained on since.
+hands it down unchanged. Models are summed again only for workers that have trained on since.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Gathering:
         calls: the last `Finish` of each rank that waits for the final model.
         results: the final model that each rank has.
         final: the last final model that users got.
-        tree: what each rank was told of the attempt under way; empty if there is none.
+        tree: the place of each rank in the current attempt; empty if there is none.
         reached: the ranks that have confirmed their place in the tree.
         deadline: when the waiting workers go on without those that still train.
     """
@@ -53,7 +53,7 @@ class Gathering:
     attempt: int = 0
     deadline: float = math.inf
 
-    def tell(self, message: Finish, now: float) -> list[Answer]:
+    def finish(self, message: Finish, now: float) -> list[Answer]:
         """Note that a worker wants the final model, or has one."""
         rank = message.rank
         self.attempt = max(self.attempt, message.attempt)  # an earlier coordinator may have begun it
@@ -77,7 +77,7 @@ class Gathering:
             self.deadline = max(self.deadline, now + min(call.timeout for call in self.calls.values()) / 2)
 
     def repeat(self, rank: int) -> list[Answer]:
-        """Answer a worker's heartbeat: what it was told may have been lost."""
+        """Answer a worker's heartbeat: its last message may have been lost."""
         return [(rank, self.tree[rank])] if rank in self.tree and rank not in self.reached else []
 
     def leave(self, rank: int) -> None:
@@ -115,10 +115,10 @@ class Gathering:
 
     def _has_come(self, rank: int) -> bool:
         """Return whether a worker of the tree has got what comes down it, or waits for that no longer."""
-        told, result = self.tree[rank], self.results.get(rank)
+        place, result = self.tree[rank], self.results.get(rank)
         if rank not in self.calls:
             return True
-        return result is not None and (result == told.result or result.attempt == told.attempt)
+        return result is not None and (result == place.result or result.attempt == place.attempt)
 
     def _gather(self, waiting: list[int]) -> list[Answer]:
         """Begin an attempt at a new final model: the mean of the waiting workers' models, or one of them."""

@@ -10,12 +10,12 @@ import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from kvstore.checkpoint.format import replaced
 from kvstore.errors import CheckpointError
-from kvstore.network.messages import Register
 from kvstore.network.messages.gossip import Result
 
 EVERY = 1.0
@@ -24,17 +24,24 @@ EVERY = 1.0
 _log = logging.getLogger(__name__)
 
 
-class Known(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A worker that was in the job, and how it introduced itself; `schema`: '' if it had no model yet."""
+class Known(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A worker that was in the job. `wanted_rank`: the rank that it asked for. `schema`: '' if it had no model yet."""
 
     rank: int
-    register: Register
+    wanted_rank: int | None = None
+    endpoint: str
+    host: str
+    pid: int
     schema: str
 
 
 class Journal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last result that users got."""
+    """The state of a coordinator. `ranks` counts the ranks given out; `final` is the last result that users got.
 
+    A change of these fields needs a new `version`, and a reader of the old one in `kvstore/compat/journal.py`.
+    """
+
+    version: Literal[3] = 3
     job: str
     settings: str
     schema: str

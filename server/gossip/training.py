@@ -1,12 +1,11 @@
 """The coordinator's part in the rounds of a gossip job. It is pure.
 
-One round is under way at a time. It begins when `advance` sends each training worker a `Round` with its peer, and ends
-when all have answered with `RoundEnd`, or at its deadline. The reports of each pair are compared then. If only one side
-has averaged, its next `Round` or `Gather` tells it to undo that, so the mean of all models stays as it was. A worker
-that reports too late is told the same, because its peer has undone its half already.
+One round is in progress at a time. It begins when `advance` sends each training worker a `Round` with its peer, and
+ends when all have answered with `RoundEnd`, or at its deadline. The reports of each pair are compared then. If only one
+side has averaged, its next `Round` or `Gather` makes it undo that, so the mean of all models stays as it was. A worker
+that reports too late has to undo it too, because its peer has undone its half already.
 
-A worker that misses the deadline is `SUSPECT`, and gets no peer until it has reported. `worker.told` is the `Round`
-that a worker has yet to answer, or None.
+A worker that misses the deadline is `SUSPECT`, and gets no peer until it has reported.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class Training:
     Attributes:
         settings, settings_text: the job's settings, parsed and as the JSON that rank 0 sent.
         schema: hash of the job's model, that of the lowest rank; '' until it is known.
-        round: number of the last round begun; `under_way`: it has not ended.
+        round: number of the last round begun; `in_progress`: it has not ended.
         waiting: the ranks that have not reported on this round yet.
         plan, distance: the pairs of the last round, and how far apart their models were; see `GossipStatus`.
         gathering: how the final model comes about.
@@ -56,7 +55,7 @@ class Training:
         self.settings_text, self.settings = settings, msgspec.json.decode(settings, type=GossipSettings)
         self.schema = ""
         self.round = 0
-        self.under_way = False
+        self.in_progress = False
         self.waiting: set[int] = set()
         self.plan = Pairing((), ())
         self.distance: float | None = None
@@ -89,7 +88,7 @@ class Training:
         """Note that a worker has its model; return the workers that have another model than the job, and must go."""
         worker.schema = schema
         self.pairings.join(worker.rank, self.round)
-        if worker.told is not None and worker.rank not in self.waiting:
+        if worker.open_round is not None and worker.rank not in self.waiting:
             worker.phase = Phase.SUSPECT  # it has entered again, and first has to report how its last round went
         if self.schema:
             return [worker] if schema != self.schema else []
@@ -98,7 +97,7 @@ class Training:
         return [other for other in ready if self.schema and other.schema not in ("", self.schema)]
 
     def peers_of(self, workers: Iterable[Worker]) -> list[Worker]:
-        """Return the workers whose exchange with one of `workers` is under way."""
+        """Return the workers whose exchange with one of `workers` is in progress."""
         ranks = {worker.rank for worker in workers}
         pairs = [pair for pair in self.plan.pairs if ranks & set(pair)]
         return [self._workers[rank] for pair in pairs for rank in pair if rank not in ranks and rank in self.waiting]
@@ -115,61 +114,60 @@ class Training:
         worker.phase = Phase.DONE
         worker.loss = worker.loss if message.loss is None else message.loss
         worker.undo = worker.undo and message.result is None
-        return self._answer(self.gathering.tell(message, now))
+        return self._answer(self.gathering.finish(message, now))
 
     def end_round(self, worker: Worker, message: RoundEnd, now: float) -> None:
-        """Take a worker's report on the last round that it was told of."""
-        told = worker.told
-        if told is None or message.round != told.round:
+        """Take a worker's report on the last round that it was sent."""
+        if worker.open_round is None or message.round != worker.open_round.round:
             if message.round > self.round:
                 raise ProtocolError(
                     f"{worker.describe()} reported the end of round {message.round}, but the latest round is "
                     f"{self.round}"
                 )
-            return  # told twice
-        worker.told, worker.undo = None, False
+            return  # reported twice
+        worker.open_round, worker.undo = None, False
         worker.loss = worker.loss if message.loss is None else message.loss
         if worker.rank in self.waiting:
             self.waiting.discard(worker.rank)
             self._ends[worker.rank] = message
         else:
-            self._taken.append(now - worker.told_at)  # late: the next rounds may take longer
+            self._taken.append(now - worker.sent_at)  # late: the next rounds may take longer
             worker.undo = message.outcome is Outcome.DONE  # its peer had to take the exchange back
         if worker.phase is Phase.SUSPECT:
             worker.phase = Phase.TRAINING
 
     def repeat(self, worker: Worker, now: float) -> list[Send]:
-        """Answer a worker's heartbeat. What it was told, or its answer, may have been lost."""
+        """Answer a worker's heartbeat. Its `Round`, or its answer, may have been lost."""
         return self._repeat_round(worker, now) + self._answer(self.gathering.repeat(worker.rank))
 
     def _repeat_round(self, worker: Worker, now: float) -> list[Send]:
         """Send an unanswered `Round` again after two heartbeats, without a peer if that round is over."""
-        if worker.told is None:
-            # A worker that sat out the last round of the job still has to hear of it. `rounds` is 0 without a limit.
+        if worker.open_round is None:
+            # A worker that sat out the last round of the job still has to learn of it. `rounds` is 0 without a limit.
             missed = worker.phase is Phase.TRAINING and 0 < self.settings.rounds <= self.round > worker.round
-            return [self._tell(worker, now)] if missed else []
-        if now - worker.told_at < 2 * self._config.heartbeat:
+            return [self._send_round(worker, now)] if missed else []
+        if now - worker.sent_at < 2 * self._config.heartbeat:
             return []
         if worker.rank in self.waiting:
             left = max(0.0, self._deadline - self._config.heartbeat - now)
-            return [Send(worker.node, replace(worker.told, timeout=left))]
-        return [Send(worker.node, replace(worker.told, timeout=self.timeout, peer=None, probe=None))]
+            return [Send(worker.node, replace(worker.open_round, timeout=left))]
+        return [Send(worker.node, replace(worker.open_round, timeout=self.timeout, peer=None, probe=None))]
 
     # --- what is due -----------------------------------------------------------------------------------------------
 
     def advance(self, now: float) -> list[Send]:
-        """End the round if all have told or its time is over; begin the next; begin to gather the final model."""
-        if self.under_way and (not self.waiting or now >= self._deadline):
+        """End the round if all have reported or its time is over; begin the next; begin to gather the final model."""
+        if self.in_progress and (not self.waiting or now >= self._deadline):
             self._conclude(now)
-        sends = [] if self.under_way else self._begin(now)
+        sends = [] if self.in_progress else self._begin(now)
         if not (self.gathering.calls or self.gathering.tree):
             return sends
         having = [worker for worker in self._workers.among() if worker.has_model]
-        training = any(worker.phase is not Phase.DONE or worker.told for worker in having)
+        training = any(worker.phase is not Phase.DONE or worker.open_round for worker in having)
         return sends + self._answer(self.gathering.settle(training, now))
 
     def _wait(self, ranks: set[int], now: float, seconds: float) -> None:
-        self.under_way, self.waiting, self._ends = True, ranks, {}
+        self.in_progress, self.waiting, self._ends = True, ranks, {}
         self._begun, self._deadline = now, now + seconds
 
     def _conclude(self, now: float) -> None:
@@ -179,7 +177,7 @@ class Training:
                 self._workers[rank].phase = Phase.SUSPECT
         if self._ends and not self.waiting:
             self._taken.append(now - self._begun)
-        self.under_way, self.waiting = False, set()
+        self.in_progress, self.waiting = False, set()
         reports = [self._ends[rank] for rank in sorted(self._ends)]
         self.pairings.report(reports, self.round)
         distances = [end.distance for end in reports if end.distance is not None]
@@ -193,7 +191,7 @@ class Training:
                 self._workers[pair[of_pair.index(Outcome.DONE)]].undo = True
 
     def _begin(self, now: float) -> list[Send]:
-        """Pair the training workers and tell them of the next round, if one can begin."""
+        """Pair the training workers and send them the next round, if one can begin."""
         members = self._workers.among(Phase.TRAINING)
         if not members or not self.schema or 0 < self.settings.rounds <= self.round:
             return []
@@ -204,17 +202,19 @@ class Training:
         self.plan = plan = self.pairings.plan(self.round, ranks)
         self._wait(set(ranks), now, self.timeout + self._config.heartbeat)
         peers = {rank: peer for pair in plan.pairs for rank, peer in (pair, pair[::-1])}
-        return [self._tell(worker, now, peers.get(worker.rank), plan.probes.get(worker.rank)) for worker in members]
+        return [
+            self._send_round(worker, now, peers.get(worker.rank), plan.probes.get(worker.rank)) for worker in members
+        ]
 
-    def _tell(self, worker: Worker, now: float, peer: int | None = None, probe: int | None = None) -> Send:
+    def _send_round(self, worker: Worker, now: float, peer: int | None = None, probe: int | None = None) -> Send:
         """Return a worker's `Round`. It is to exchange with rank `peer`, and to measure its speed to rank `probe`."""
         known = self._workers
-        worker.told = Round(
+        worker.open_round = Round(
             round=self.round, timeout=self.timeout, undo=worker.undo,
             peer=None if peer is None else known[peer].peer, probe=None if probe is None else known[probe].peer,
         )  # fmt: skip
-        worker.told_at, worker.round = now, self.round
-        return Send(worker.node, worker.told)
+        worker.sent_at, worker.round = now, self.round
+        return Send(worker.node, worker.open_round)
 
     def _answer(self, answers: Iterable[Answer]) -> list[Send]:
         return [Send(self._workers[rank].node, message) for rank, message in answers]

@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from kvstore.errors import JoinError
 from kvstore.network.messages.gossip import Peer, Round
-from kvstore.server.scheduler.process import Process, State
+from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import Role
 
 
@@ -21,26 +21,29 @@ class Phase(StrEnum):
 
 
 @dataclass(kw_only=True, eq=False)
-class Worker(Process):
-    """One gossip worker.
+class Worker(Slot):
+    """The slot of one gossip worker.
 
     Attributes:
         schema: hash of its model, '' until Ready.
-        told, told_at: the Round that it has yet to answer (or None), and when that was sent.
+        open_round, sent_at: the Round that it has yet to answer (or None), and when that was sent.
         round: the number of the last Round that it was sent.
         undo: what its last exchange changed must be taken back.
         served: how many workers got their model from it.
         loss: the last loss that it reported.
+        skipped_turns: how many more barriers the job has seen than this worker has called. None: not known, since
+            it has joined or returned, and has made no call yet.
     """
 
     phase: Phase = Phase.PREPARING
     schema: str = ""
-    told: Round | None = None
-    told_at: float = 0.0
+    open_round: Round | None = None
+    sent_at: float = 0.0
     round: int = 0
     undo: bool = False
     served: int = 0
     loss: float | None = None
+    skipped_turns: int | None = 0
 
     @property
     def has_model(self) -> bool:
@@ -49,16 +52,20 @@ class Worker(Process):
 
     @property
     def peer(self) -> Peer:
-        return Peer(self.rank, self.register.endpoint)
+        return Peer(self.rank, self.endpoint)
 
 
 class Workers(dict[int, Worker]):
-    """All workers that are or were in the job, by rank."""
+    """The worker slots of the coordinator's roster, by rank."""
+
+    def slot(self, rank: int) -> Worker:
+        """Return the slot of a rank, and add a vacant one if the rank is new."""
+        return self.setdefault(rank, Worker(Role.WORKER, rank))
 
     def among(self, *phases: Phase) -> list[Worker]:
         """Return the workers that are in the job, sorted by rank; if phases are given, only those in one of them."""
         workers = [self[rank] for rank in sorted(self)]
-        return [worker for worker in workers if worker.state is State.ACTIVE and (not phases or worker.phase in phases)]
+        return [worker for worker in workers if worker.is_live and (not phases or worker.phase in phases)]
 
     def source_for(self, worker: Worker, lost: int | None = None) -> Worker | None:
         """Return from whom a worker gets its model; None for rank 0 at the start, and for a worker that has one.

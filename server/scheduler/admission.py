@@ -1,98 +1,119 @@
-"""Who may join a job, which rank each process gets, and who is still missing: pure functions of what registered."""
+"""Whether a new process may join a job, and which free slot a worker takes after the start. Pure functions.
+
+The `check_` functions raise MismatchError for a process with other settings than the scheduler's, and JoinError for
+one that has no place in the job.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Sequence
 
 from kvstore.config import ENVIRONMENT, Config
-from kvstore.errors import JoinError, KVStoreError, MismatchError
+from kvstore.errors import JoinError, MismatchError
 from kvstore.network.messages import Register
-from kvstore.server.scheduler.process import Policy, Process, listed, place
+from kvstore.server.scheduler.policy import Policy
+from kvstore.server.scheduler.process import Identity, Process
+from kvstore.server.scheduler.roster import Slot, SlotTable
 from kvstore.shared_types import Role
 
-_SHARED = ("num_workers", "num_servers", "chunk_elements")
 _ID = {Role.WORKER: "worker_id", Role.SERVER: "server_id"}
 _COUNT = {Role.WORKER: "num_workers", Role.SERVER: "num_servers"}
+_HOLDERS_SHOWN = 8
 
 
-def count(config: Config, role: Role) -> int:
-    """Return how many processes of a role the job has at its start."""
-    return config.num_workers if role is Role.WORKER else config.num_servers
+def applicant(register: Register) -> str:
+    """Return 'worker (host a, pid 7)'."""
+    return f"{register.role} ({Identity.of(register)})"
 
 
-def refusal(
-    config: Config,
-    processes: Collection[Process],
-    register: Register,
-    *,
-    started: bool = False,
-    job: str = "",
-    policy: Policy,
-) -> KVStoreError | None:
-    """Return why a process that is not known under its node id may not join, or None.
+def describe(register: Register) -> str:
+    """Return 'worker 1 (host a, pid 7)', with the rank that the process asked for, if any."""
+    if register.rank is None:
+        return applicant(register)
+    return f"{register.role} {register.rank} ({Identity.of(register)})"
 
-    Returns:
-        MismatchError: it was started with other settings than the scheduler.
-        JoinError: its rank is taken or does not exist, there is no place left, it comes too late, or from another job.
-    """
-    who = f"{register.role} ({place(register)})"
+
+def check_settings(config: Config, register: Register) -> None:
+    """Check that a process is a worker or a server, and was started with the scheduler's settings."""
+    who = applicant(register)
     if register.role is Role.SCHEDULER:
-        return JoinError(
-            f"{who} tried to register, but this job already has a scheduler: start it as a worker or server"
-        )
+        text = f"{who} tried to register, but this job already has a scheduler: start it as a worker or server"
+        raise JoinError(text)
     if register.role is Role.SERVER and not register.endpoint:
-        return JoinError(f"{who} did not report the address that it listens on", role=register.role)
-    role, total = register.role, count(config, register.role)
-    facts = {"role": str(role), "rank": register.rank}
-    members = [process for process in processes if process.role is role]
-    holders = {member.rank if started else member.register.rank: member for member in members}
-    holder, taken = None if register.rank is None else holders.get(register.rank), None
-    if holder is not None:
-        text = f"{who} requested rank {register.rank}, which {holder.describe()} already has"
-        taken = JoinError(f"{text}: give every {role} its own {ENVIRONMENT[_ID[role]]}", **facts)
-    if register.job and policy.returns:  # a gossip worker comes back; it is recognised by its endpoint
-        job = job if started else ""
-        if register.job != job or register.rank is None:
-            return JoinError(f"{who} belongs to job {register.job!r}, but this scheduler runs job {job!r}")
-        return taken if holder is not None and holder.register.endpoint != register.endpoint else None
-    if started and policy.returns:
-        return None  # a newcomer gets a new rank, whichever it wishes for, and there may be any number of them
-    for name in _SHARED if config.num_servers else _SHARED[:1]:  # without servers, only `num_workers` must agree
+        raise JoinError(f"{who} did not report the address that it listens on", role=register.role)
+    shared = ["num_workers"]
+    if config.num_servers:
+        shared += ["num_servers", "chunk_elements"]
+    for name in shared:
         found, expected, variable = getattr(register, name), getattr(config, name), ENVIRONMENT[name]
         if found != expected:
             text = f"{who} was started with {variable}={found}, the scheduler with {variable}={expected}"
-            return MismatchError(f"{text}: give every process of a job the same value", role=role)
-    if started and policy.outlasts and role is Role.WORKER:
-        return None  # it may have to wait until a worker is lost
+            raise MismatchError(f"{text}: give every process of a job the same value", role=register.role)
+
+
+def check_before_start(config: Config, waiting: Sequence[Process], register: Register) -> None:
+    """Check that there is room for a process beside the `waiting` ones of its role."""
+    _check_rank_exists(config, register)
+    for process in waiting:
+        if register.rank is not None and process.register.rank == register.rank:
+            raise rank_taken(register, describe(process.register))
+    if len(waiting) >= _size(config, register.role):
+        raise _no_room(config, register, "the job is full", [describe(process.register) for process in waiting])
+
+
+def check_after_start(config: Config, policy: Policy, table: SlotTable, register: Register) -> None:
+    """Check that the running job takes a new process. A worker may still have to wait: see `free_slot`."""
+    if policy.tolerates_loss and register.role is Role.WORKER:
+        return
+    _check_rank_exists(config, register)
+    holders = [slot.describe() for slot in table.of_role(register.role).values()]
+    raise _no_room(config, register, "the job has already started", holders)
+
+
+def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | str:
+    """Return the slot that a new worker takes in a running job, or the reason why it has to wait.
+
+    A worker gets the rank that it asks for. One that asks for no rank replaces a worker that asked for none, since
+    the others are replaced by their launchers.
+    """
+    free = [slot for slot in table.workers.values() if slot.is_free]
+    if register.rank is None:
+        free = [slot for slot in free if slot.was_requested_as(None)]
+    else:
+        free = [slot for slot in free if slot.rank == register.rank]
+    # A restarted scheduler learns the servers' addresses, and the latest incarnations, only as the servers reconnect.
+    knows_all_servers = all(server.endpoint for server in table.servers.values())
+    if not free or not knows_all_servers:
+        return "the job has no lost worker to replace; waiting to replace the next one that is lost"
+    # Until the first push, the servers may lack the job's keys and settings. An earlier joiner proves that push.
+    has_pushed = any(slot.has_entered or slot.incarnation > 0 for slot in table.workers.values())
+    if policy.is_elastic and not has_pushed:
+        return "the job has not begun its first round yet"
+    return free[0]
+
+
+def rank_taken(register: Register, holder: str) -> JoinError:
+    text = f"{applicant(register)} requested rank {register.rank}, which {holder} already has"
+    remedy = f"give every {register.role} its own {ENVIRONMENT[_ID[register.role]]}"
+    return JoinError(f"{text}: {remedy}", role=str(register.role), rank=register.rank)
+
+
+def _size(config: Config, role: Role) -> int:
+    return int(getattr(config, _COUNT[role]))
+
+
+def _check_rank_exists(config: Config, register: Register) -> None:
+    total = _size(config, register.role)
     if register.rank is not None and register.rank >= total:
-        wish = f"{who} requested rank {register.rank} ({ENVIRONMENT[_ID[role]]})"
-        return JoinError(f"{wish}, but the job has {total}: ranks are 0 to {total - 1}", **facts)
-    if not started and (taken is not None or len(members) < total):
-        return taken
-    reason = "cannot join: the job has already started" if started else "cannot join: the job is full"
-    return JoinError(
-        f"{who} {reason}; all {total} {role} slots ({ENVIRONMENT[_COUNT[role]]}={total}) are taken by "
-        f"{'; '.join(member.describe() for member in members[:8])}{' ...' if len(members) > 8 else ''}",
-        **facts,
-    )
+        request = f"{applicant(register)} requested rank {register.rank} ({ENVIRONMENT[_ID[register.role]]})"
+        text = f"{request}, but the job has {total}: ranks are 0 to {total - 1}"
+        raise JoinError(text, role=str(register.role), rank=register.rank)
 
 
-def ranks(config: Config, processes: Collection[Process], role: Role) -> dict[str, int]:
-    """Return the rank of each node of a role at the start: the one that it wished for, else the lowest free one."""
-    wanted = {process.node: process.register.rank for process in processes if process.role is role}
-    free = iter(sorted(set(range(count(config, role))) - set(wanted.values())))
-    return {node: next(free) if rank is None else rank for node, rank in wanted.items()}
-
-
-def missing_text(
-    config: Config, processes: Collection[Process], roles: Collection[Role] = (Role.SERVER, Role.WORKER)
-) -> str:
-    """Say who has not registered: '1 of 2 servers registered; missing: server 1'. Empty if the job is complete."""
-    counts, names = [], []
-    for role in roles:
-        taken, total = set(ranks(config, processes, role).values()), count(config, role)
-        absent = sorted(set(range(total)) - taken)
-        if absent:
-            counts.append(f"{len(taken)} of {total} {role}s")
-            names.append(f"{role}{'s' if len(absent) > 1 else ''} {listed(absent)}")
-    return f"{' and '.join(counts)} registered; missing: {'; '.join(names)}" if counts else ""
+def _no_room(config: Config, register: Register, reason: str, holders: Sequence[str]) -> JoinError:
+    role, total = register.role, _size(config, register.role)
+    shown = "; ".join(holders[:_HOLDERS_SHOWN])
+    if len(holders) > _HOLDERS_SHOWN:
+        shown += " ..."
+    slots = f"all {total} {role} slots ({ENVIRONMENT[_COUNT[role]]}={total}) are taken by {shown}"
+    return JoinError(f"{applicant(register)} cannot join: {reason}; {slots}", role=str(role), rank=register.rank)

@@ -1,18 +1,37 @@
-"""Decides whether waiting workers may wait on, because the others are alive and busy. See `runtime/peer_wait.py`."""
+"""Decides when waiting calls get more time: data has moved, or other workers are busy. See `runtime/peer_wait.py`."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from kvstore.config import Config
 from kvstore.network.messages import Progress
 from kvstore.network.messages.membership import Activity
-from kvstore.server.scheduler.process import Process
+from kvstore.server.scheduler.roster import Slot
 
 MISSED_HEARTBEATS = 3
 
 
-def busy_notice(workers: Sequence[Process], config: Config, now: float) -> Progress | None:
+class ProgressNotices:
+    """Limits the rate of the notices that extend all deadlines. `pending`: one that has not been passed on yet."""
+
+    def __init__(self, config: Config) -> None:
+        self.pending: Progress | None = None
+        self._config = config
+        self._sent_at = -math.inf
+
+    def take(self, workers: Sequence[Slot], now: float) -> Progress | None:
+        """Return the notice to send to all processes now, if one is due."""
+        notice = self.pending or busy_notice(workers, self._config, now)
+        if notice is None or now < self._sent_at + notice.every:
+            return None
+        self.pending = None
+        self._sent_at = now
+        return notice
+
+
+def busy_notice(workers: Sequence[Slot], config: Config, now: float) -> Progress | None:
     """Return the notice that extends all deadlines, if these active workers should get one.
 
     There is none, so that calls fail after the ordinary timeout, if all workers wait (a deadlock), if one has stopped

@@ -10,13 +10,13 @@ same outcome. A worker makes one call at a time, so once all are in different ca
   part too. If it comes late, it gets the result without its own value. So does a worker that has missed the
   deadline of an all-gather at this round.
 
-When a worker is out, a job that needs it calls `depart`, which fails the calls. Other jobs call `expect`.
+The scheduler calls `follow` at every change of the roster.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ from kvstore.errors import (
 )
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
 from kvstore.server.scheduler.process import listed
+from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import SETTINGS_TOPIC, Failure, Frame
 
 _CALLS_SHOWN = 8
@@ -41,6 +42,43 @@ class Answer(NamedTuple):
     rank: int
     message: Ack | AllGathered | Failed
     frames: Sequence[Frame] = ()
+
+
+@dataclass(frozen=True)
+class Participants:
+    """The workers of the collectives, by rank.
+
+    Attributes:
+        original: the workers that began the job.
+        replacements: those that joined later, and take part in rounds.
+        entering: those that joined later, and have not pushed yet.
+        gone: original workers that are out, in a job that cannot continue without them. Calls that need one fail.
+    """
+
+    original: Set[int]
+    replacements: Set[int] = frozenset()
+    entering: Set[int] = frozenset()
+    gone: Mapping[int, Gone] = field(default_factory=dict)
+
+    @property
+    def in_rounds(self) -> Set[int]:
+        return self.original | self.replacements
+
+    @classmethod
+    def of(cls, workers: Iterable[Slot], tolerates_loss: bool) -> Participants:
+        original, replacements, entering, gone = set(), set(), set(), {}
+        for slot in workers:
+            if not slot.is_live:
+                if not tolerates_loss:
+                    original.add(slot.rank)
+                    gone[slot.rank] = slot.gone()
+            elif slot.incarnation == 0:
+                original.add(slot.rank)
+            elif slot.has_entered:
+                replacements.add(slot.rank)
+            else:
+                entering.add(slot.rank)
+        return cls(original, replacements, entering, gone)
 
 
 class _Name(NamedTuple):
@@ -103,10 +141,7 @@ class Collective:
     """All open and recently settled calls of a job that starts with `workers` workers."""
 
     def __init__(self, workers: int) -> None:
-        self._original: Set[int] = set(range(workers))
-        self._replacements: Set[int] = set()
-        self._entering: Set[int] = set()
-        self._gone: dict[int, Gone] = {}
+        self._workers = Participants(set(range(workers)))
         self._gatherings: dict[_Name, _Gathering] = {}
         self._answered: dict[tuple[int, int], int] = {}
         """The sequence number of the last settled call, by rank and incarnation. A lower one is only a late repeat."""
@@ -157,23 +192,10 @@ class Collective:
             gathering.deadline = min(gathering.deadline, now + request.deadline)
         return self._settle_if_decided(gathering) or self._settle_deadlock()
 
-    def depart(self, gone: Gone) -> list[Answer]:
-        """Fail the calls, present and future, that need a worker which is out."""
-        self._gone[gone.rank] = gone
-        return self._settle_decided()
-
-    def expect(
-        self, original: Set[int], replacements: Set[int] = frozenset(), entering: Set[int] = frozenset()
-    ) -> list[Answer]:
-        """Follow the roster, and forget the calls of workers that are out.
-
-        Args:
-            original: the live workers that began the job.
-            replacements: those that joined later, and take part in rounds.
-            entering: those that joined later, and have not pushed yet.
-        """
-        self._original, self._replacements, self._entering = original, replacements, entering
-        live = original | replacements | entering
+    def follow(self, workers: Participants) -> list[Answer]:
+        """Forget the calls of workers that take no part any more, and settle those that are decided now."""
+        self._workers = workers
+        live = workers.in_rounds | workers.entering
         for gathering in list(self._gatherings.values()):
             gathering.missing &= live
             if gathering.outcome is None:
@@ -194,8 +216,7 @@ class Collective:
         for gathering in self._open():
             expires = min(call.expires for call in gathering.calls.values())
             if gathering.name.round is not None and now >= gathering.deadline:
-                members = self._original | self._replacements
-                self._absent = {gathering.name.round: members - gathering.calls.keys()}
+                self._absent = {gathering.name.round: self._workers.in_rounds - gathering.calls.keys()}
                 answers += self._settle_if_decided(gathering)
             elif now >= expires:
                 answers += self._settle(gathering, self._timeout_error(gathering, expires))
@@ -209,8 +230,8 @@ class Collective:
 
     def _awaited(self, gathering: _Gathering) -> Set[int]:
         if gathering.name.round is None:
-            return self._original
-        return (self._original | self._replacements) - self._absent.get(gathering.name.round, set())
+            return self._workers.original
+        return self._workers.in_rounds - self._absent.get(gathering.name.round, set())
 
     def _recorded_settings(self, request: Barrier | AllGather) -> _Values:
         """A replacement repeats its script's start, so any settings that the job has had are right for it."""
@@ -242,7 +263,8 @@ class Collective:
     def _values(self, gathering: _Gathering) -> _Values:
         """The first rank is the root, so those that have trained the longest come first."""
         awaited = self._awaited(gathering)
-        ranks = sorted(gathering.calls, key=lambda rank: (rank not in awaited, rank not in self._original, rank))
+        original = self._workers.original
+        ranks = sorted(gathering.calls, key=lambda rank: (rank not in awaited, rank not in original, rank))
         frame_of: dict[str, int] = {}
         values = _Values()
         for rank in ranks:
@@ -263,7 +285,7 @@ class Collective:
             for rank, call in gathering.calls.items():
                 if call.request.sequence > self._answered.get((rank, call.incarnation), -1):
                     waiting[rank] = gathering.name
-        if not waiting or not awaited - self._gone.keys() <= waiting.keys():
+        if not waiting or not awaited - self._workers.gone.keys() <= waiting.keys():
             return []
         ranks_by_call: dict[_Name, list[int]] = {}
         for rank in sorted(waiting):
@@ -287,7 +309,7 @@ class Collective:
         return answers
 
     def _obstacle(self, gathering: _Gathering) -> KVStoreError | None:
-        for rank, gone in sorted(self._gone.items()):
+        for rank, gone in sorted(self._workers.gone.items()):
             text = f"{gathering.name} cannot complete: worker {rank}"
             if gone.lost:
                 reason = "died" if gone.exit_code is None else f"ended with exit code {gone.exit_code}"
@@ -307,7 +329,7 @@ class Collective:
         )
 
     def _is_obsolete(self, gathering: _Gathering, now: float) -> bool:
-        if gathering.outcome is None or gathering.missing - self._gone.keys():
+        if gathering.outcome is None or gathering.missing - self._workers.gone.keys():
             return False
         if gathering.name.round is not None and gathering.name.round == self._latest_round:
             return False

@@ -1,26 +1,12 @@
-"""How the scheduler decides who is in a job. It sees no gradient and no value, and has no socket, thread or clock.
+"""The scheduler's state machine: it turns messages and timeouts into events of the roster, and announces the result.
 
-Say that a job has one server and two workers. Each of them sends `Register` until it is answered. The scheduler checks
-that the sender's settings fit and that a place is free (`admission`), and keeps a `Process` for it. When the third one
-has registered, `start_job` hands out the ranks and tells everybody where the server listens. From then on the workers
-talk to the server directly. They come back here for barriers, and to compare settings (`collective`).
+Each process sends `Register` until it is answered. `admission` checks the request, and `rendezvous` holds the process
+until the job can start. `Start` then gives each process its slot in the `roster`, and the servers' addresses. From then
+on workers talk to the servers directly, and come back here only for barriers and all-gathers (`collective`).
 
-Every process sends a `Beat` in every heartbeat, and is answered with a `Roster` of all who are out. A process goes out
-in one of three ways: it says `Leave`, its launcher saw it end (`exited`), or `tick` finds that it is silent and cannot
-be reached. All three lead to `remove`, which tells the others and ends the barriers that cannot complete any more. The
-job is `finished` when nobody is left and nobody may come back. `process` has a picture of these states.
-
-What else follows from a loss depends on the job's `Policy`:
-
-- By default the loss is final. A process that wakes up after it was taken for lost is told that it was removed.
-- If the job `outlasts` its workers, a new process may take the rank of a lost one (`_take_up`). It gets a
-  `incarnation` number
-  one higher, by which servers tell it from its predecessor.
-  An elastic job builds on that (`elastic`).
-- If the job `resumes`, the scheduler itself may be replaced. The new one knows nobody, and says so to whoever beats.
-  Each process then registers again with the rank that it has (`_recognise`).
-- If a worker `returns`, it registers again under its old rank, and newcomers get new ranks. Gossip jobs work this way.
-  Their coordinator extends this machine (`kvstore.server.gossip.coordinator`).
+Every process sends a `Beat` in every heartbeat, and is answered with the roster. A process goes out in one of three
+ways: it sends `Leave`, it or its launcher sends `Exited`, or `liveness` finds it dead. All three lead to `remove`.
+`policy` says whether the job continues, `ending` when it is over, and `restart` how a new scheduler takes over.
 """
 
 from __future__ import annotations
@@ -29,516 +15,415 @@ import logging
 import math
 from collections.abc import Iterable, Sequence
 
-from msgspec import structs
-
 from kvstore.config import Config
 from kvstore.errors import JoinError, KVStoreError, PeerLostError, ProtocolError
 from kvstore.group.identical_batches import IdenticalWorkers
 from kvstore.network import messages
-from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Gone, Leave, Message, Register
-from kvstore.runtime.member import others_may_come, silence_limit
+from kvstore.network.messages import AllGather, Barrier, Beat, Exited, Leave, Message, Register
+from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import Action, Send
-from kvstore.server.scheduler.admission import count, missing_text, ranks, refusal
-from kvstore.server.scheduler.busy import busy_notice
-from kvstore.server.scheduler.collective import Answer, Collective
-from kvstore.server.scheduler.process import Policy, Process, State
+from kvstore.server.scheduler import admission, restart
+from kvstore.server.scheduler.busy import ProgressNotices
+from kvstore.server.scheduler.collective import Answer, Collective, Participants
+from kvstore.server.scheduler.ending import Ending
+from kvstore.server.scheduler.liveness import FailureDetector
+from kvstore.server.scheduler.policy import Policy
+from kvstore.server.scheduler.process import Process
+from kvstore.server.scheduler.rendezvous import Rendezvous
+from kvstore.server.scheduler.roster import Event, Slot, SlotTable
 from kvstore.shared_types import Failure, Frame, Role
 
 log = logging.getLogger("kvstore.server")
 
-LINGER = 5.0
-"""Seconds the scheduler stays for servers that have not left after the last worker is gone."""
-
 
 class Membership:
-    """The scheduler of one job.
+    """The scheduler of one job. The coordinator of a gossip job extends its public methods.
 
     Attributes:
-        processes: by node id, in the order in which they registered.
-        gone: everybody who left or was lost after the start, by role and rank.
-        ranks: how many ranks workers were given so far.
-        finished: the job is over. All are gone, and none of them may come back; or only servers are left, which did not
-            leave within `LINGER` of the last worker.
-        begins_anew: why the launcher has to restart the whole job; else empty. Either rank 0 was lost before its first
-            push, so its initial values and settings may be incomplete. Or a worker is to be replaced in a job whose
-            servers lack the model, so that the newcomer could get it only from a snapshot.
-
-    The coordinator of a gossip job extends the methods whose names do not begin with an underscore.
+        finished: the scheduler should exit.
+        restart_reason: why the launcher has to restart the whole job; else empty.
     """
 
-    policy = Policy()
-    process_type = Process
-
-    def __init__(self, config: Config, job: str) -> None:
+    def __init__(self, config: Config, job: str, table: SlotTable | None = None) -> None:
         self.config = config
-        if config.min_workers and config.num_servers:
-            self.policy = Policy(outlasts=True, resumes=bool(config.job))
         self.job = job
+        self.policy = Policy.of(config)
+        self.table = table or SlotTable.vacant(config.num_workers, config.num_servers)
+        self.rendezvous = Rendezvous(config, self.policy)
         self.started = False
         self.finished = False
-        self.begins_anew = ""
-        self._workers_hold_model = False
-        self.processes: dict[str, Process] = {}
-        self.gone: dict[tuple[Role, int], Gone] = {}
-        self.ranks = 0
+        self.restart_reason = ""
+        self._ending = Ending(self.policy, self.table)
+        self._detector = FailureDetector(config, self.policy)
+        self._progress = ProgressNotices(config)
         self._collective = Collective(config.num_workers)
         self._identical = IdenticalWorkers()
-        self._early: list[tuple[str, Barrier | AllGather]] = []
-        """Calls of processes that have not registered again since this scheduler took the place of another one."""
-        self._ended: list[tuple[str, Exited]] = []
-        """What a launcher saw end before this scheduler knew of the job."""
-        self._finish_at = math.inf
-        self._cut_off_at = -math.inf
-        """When this scheduler last found that it hears nobody."""
-        self._progress: messages.Progress | None = None  # a notice that is not passed on yet
-        self._progress_told_at = -math.inf
-        self._told = ""
-        self._told_at = -math.inf
+        self._workers_hold_model = False
+        self._deferred: list[tuple[str, Barrier | AllGather | Exited]] = []
+        """Messages that reached a restarted scheduler before it knew the process which they concern."""
+        self._waiting_text = ""
+        self._waiting_sent_at = -math.inf
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
         """See `StateMachine`. A refused process gets `Failed`; a message out of place raises ProtocolError."""
         match message:
             case messages.AskStatus():
                 return [Send(sender, self.status(message.sequence, now))]
+            case Register():
+                try:
+                    return self._register(sender, message, now)
+                except KVStoreError as refusal:
+                    return [failed(sender, refusal)]
             case Exited():
-                if self.policy.resumes and not self.started:
-                    self._ended.append((sender, message))
                 return self.exited(sender, message, now)
             case messages.Progress():
-                if sender in self.processes and self.processes[sender].state is State.ACTIVE:
-                    self._progress = message
+                slot = self.table.of_node(sender)
+                if slot is not None and slot.is_live:
+                    self._progress.pending = message
                 return []
-            case Register():
-                return self._register(sender, message, now)
+            case Leave() if sender in self.rendezvous.processes:
+                del self.rendezvous.processes[sender]
+                return [Send(sender, messages.Ack(sequences=[message.sequence]))]
             case Beat() | Leave() | Barrier() | AllGather():
-                process = self.member(sender, message, now)
-                if not isinstance(process, KVStoreError):
-                    return self._receive_member(process, message, now)
-                if self.policy.resumes and sender not in self.processes and isinstance(message, Barrier | AllGather):
-                    self._early.append((sender, message))  # it hears that it has to register again, and waits
-                    return [failed(sender, process)]
-                return [failed(sender, process, getattr(message, "sequence", None))]
+                return self._receive_from_member(sender, message, now)
             case _:
                 raise ProtocolError(f"the scheduler does not accept messages of type {type(message).__name__}")
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
         """Note that a process cannot be reached; `tick` draws the conclusion."""
-        if to in self.processes:
-            self.processes[to].reachable = False
+        process = self.rendezvous.processes.get(to)
+        slot = self.table.of_node(to)
+        if slot is not None:
+            process = slot.process
+        if process is not None:
+            process.reachable = False
         return []
 
     def tick(self, now: float) -> Iterable[Action]:
-        """Remove dead processes, probe silent ones, end overdue barriers, and tell those that join who is missing."""
-        # Dropping a joiner costs nothing: if it lives, its next Register brings it back. So its place is freed early.
-        patience = {State.ACTIVE: self._patience(now), State.JOINING: 0.0}
-        dead = [process for process in self.live if process.is_dead(now, patience[process.state])]
-        actions = self.remove(dead, State.LOST, now)
-        silent = [process for process in self.live if process.needs_probe(now, self.config.heartbeat)]
-        actions += [Send(process.node, messages.Probe()) for process in silent]
-        actions += self._tell_progress(now) + self.answers(self._collective.tick(now))
+        if self.started:
+            actions = self._tick_running(now)
+        else:
+            actions = self._tick_rendezvous(now)
+        for process in self._connected():
+            if process.needs_probe(now, self.config.heartbeat):
+                actions.append(Send(process.node, messages.Probe()))
+        return actions + self._send_waiting(now)
+
+    def abandon(self, reason: str) -> list[Action]:
+        """Announce that the scheduler ends before the job does; else processes would learn it after `dead_after`."""
+        text = f"the scheduler exited before the job finished: {reason}"
+        error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
+        return [failed(process.node, error) for process in self._connected()]
+
+    def status(self, sequence: int, now: float) -> messages.Status:
+        if self.started:
+            processes = [slot.status(now) for slot in self.table.slots()]
+        else:
+            processes = self.rendezvous.status(now)
+        return messages.Status(
+            sequence=sequence,
+            role=Role.SCHEDULER,
+            rank=0,
+            job=self.job,
+            processes=processes,
+            num_workers=self.config.num_workers,
+            num_servers=self.config.num_servers,
+        )
+
+    def roster(self) -> messages.Roster:
+        table = self.table
+        return messages.Roster(
+            gone=table.gone(), replacements=table.replacements(), job_is_over=self._ending.job_is_over
+        )
+
+    def _connected(self) -> list[Process]:
+        members = [slot.process for slot in self.table.active() if slot.process is not None]
+        return [*self.rendezvous.processes.values(), *members]
+
+    # --- joining ---------------------------------------------------------------------------------------------------
+
+    def _register(self, sender: str, register: Register, now: float) -> list[Action]:
+        """Handle a first or repeated `Register`. Raises the error by which the sender is refused."""
+        process = Process(sender, register, last_seen=now)
+        slot = self.table.of_node(sender)
+        if slot is not None:
+            return self.register_again(slot, process, now)
+        if register.job and self.policy.scheduler_restarts:
+            return self._reconnect(process, now)
+        if sender not in self.rendezvous.processes:
+            self.check(register)
+        if self.started:
+            return self.admit(process, now)
+        self.rendezvous.processes[sender] = process
+        return self._start_if_complete(now)
+
+    def check(self, register: Register) -> None:
+        """Raise an error if a process that is not known under its node id may not join."""
+        if register.settings:
+            raise JoinError("this job has servers: for 'dist_gossip', launch it with gradkv launch --gossip")
+        admission.check_settings(self.config, register)
+        if self.started:
+            admission.check_after_start(self.config, self.policy, self.table, register)
+        else:
+            admission.check_before_start(self.config, self.rendezvous.of_role(register.role), register)
+
+    def _tick_rendezvous(self, now: float) -> list[Action]:
+        # Dropping a waiting process costs nothing: if it lives, its next Register brings it back.
+        for process in self._connected():
+            if process.is_dead(now, silence_limit=0.0):
+                del self.rendezvous.processes[process.node]
+        return self._start_if_complete(now)
+
+    def _start_if_complete(self, now: float) -> list[Action]:
+        if not self.rendezvous.can_start(now):
+            return []
+        return self.start_job(now)
+
+    def start_job(self, now: float) -> list[Action]:
+        for slot in self.table.slots():
+            slot.changed_at = now  # the status shows for how long a slot has been vacant
+        for process, rank in self.rendezvous.assignments():
+            self.table.occupy(self.table.of_role(process.register.role)[rank], Event.ADMIT, process, now)
+        self.rendezvous.processes.clear()
+        self._deferred.clear()
+        self.started = True
+        actions = self.update_collectives()
+        for slot in self.table.active():
+            actions += self.send_start(slot, now)
+        return actions
+
+    def admit(self, process: Process, now: float) -> list[Action]:
+        """Give a new worker a slot in the running job, or say why it has to wait."""
+        slot = admission.free_slot(self.policy, self.table, process.register)
+        if isinstance(slot, str):
+            return [Send(process.node, messages.Waiting(text=slot))]
+        self.table.occupy(slot, Event.REPLACE, process, now)
+        return self.send_start(slot, now) + self.update_collectives()
+
+    def register_again(self, slot: Slot, process: Process, now: float) -> list[Action]:
+        """Answer a process that has a slot already. Its `Start` was lost, or it had lost the scheduler."""
+        if slot.is_free:
+            raise self._detector.removal_error(slot)
+        if slot.state is SlotState.LEFT:
+            return []  # the message was in flight when the process left
+        slot.note_heartbeat(now)
+        return self.send_start(slot, now)
+
+    def _reconnect(self, process: Process, now: float) -> list[Action]:
+        if process.register.job != self.job:
+            raise restart.not_a_member(process.register)
+        if not self.started:
+            self.started = True
+            self.rendezvous.processes.clear()  # they took the job for a new one, and now have to wait for a free slot
+            restart.restore(self.table, now)
+        slot = restart.reconnect(self.table, process, now)
+        actions = self.send_start(slot, now) + self.update_collectives()
+        deferred, self._deferred = self._deferred, []
+        for sender, message in deferred:
+            if sender == process.node or isinstance(message, Exited):
+                actions += self.receive(sender, message, (), now)
+            else:
+                self._deferred.append((sender, message))
+        return actions
+
+    def send_start(self, slot: Slot, now: float) -> list[Action]:
+        start = messages.Start(
+            job=self.job,
+            rank=slot.rank,
+            servers=[server.endpoint for server in self.table.servers.values()],
+            min_workers=self.config.min_workers,
+            incarnation=slot.incarnation,
+            roster=self.roster(),
+        )
+        return [Send(slot.node, start)]
+
+    def waiting(self) -> tuple[str, list[str]]:
+        """Return what the job waits for, as a text for people, and the nodes that should show it."""
+        if self.started:
+            return "", []
+        return self.rendezvous.waiting_text(), list(self.rendezvous.processes)
+
+    def _send_waiting(self, now: float) -> list[Action]:
+        # Only at a tick: if it were sent at every arrival, a job of n processes would start with n * n messages.
+        text, nodes = self.waiting()
+        # The same text is repeated, since it is the only heartbeat that waiting processes get from the scheduler.
+        if not text or (text == self._waiting_text and now - self._waiting_sent_at < self.config.heartbeat):
+            return []
+        self._waiting_text, self._waiting_sent_at = text, now
+        return [Send(node, messages.Waiting(text=text)) for node in nodes]
+
+    # --- running ---------------------------------------------------------------------------------------------------
+
+    def member(self, sender: str, message: Message, now: float) -> Slot | KVStoreError:
+        """Return the slot of a message's sender, or why the sender has none. The message counts as a heartbeat.
+
+        Raises:
+            ProtocolError: the message is out of place, or speaks for another worker.
+        """
+        slot = self.table.of_node(sender)
+        if slot is None:
+            text = "the scheduler does not recognize this process: one of the two was replaced or restarted"
+            return PeerLostError(f"{text} during the job", role=str(Role.SCHEDULER), rank=0, age=0.0)
+        if slot.is_free:
+            return self._detector.removal_error(slot)
+        kind = type(message).__name__
+        if not slot.is_live and not isinstance(message, Beat | Leave):
+            raise ProtocolError(f"{slot.describe()} is {slot.state} and may not send {kind}")
+        rank = getattr(message, "rank", None)
+        if rank is not None and (slot.role, slot.rank) != (Role.WORKER, rank):
+            raise ProtocolError(f"{slot.describe()} sent {kind} on behalf of worker {rank}")
+        slot.note_heartbeat(now)
+        return slot
+
+    def _receive_from_member(
+        self, sender: str, message: Beat | Leave | Barrier | AllGather, now: float
+    ) -> list[Action]:
+        slot = self.member(sender, message, now)
+        if isinstance(slot, KVStoreError):
+            may_reconnect = self.policy.scheduler_restarts and self.table.of_node(sender) is None
+            if may_reconnect and isinstance(message, Barrier | AllGather):
+                self._deferred.append((sender, message))
+                return [failed(sender, slot)]  # without the sequence number, so that the call itself waits on
+            return [failed(sender, slot, getattr(message, "sequence", None))]
+        if isinstance(message, Barrier | AllGather):
+            return self.call(slot, message, now)
+        slot.report = message.report or slot.report
+        if message.fingerprints:
+            self._identical.add(slot.rank, message.fingerprints, now)
+            self._warn_of_identical(now)
+        if isinstance(message, Beat):
+            return self.beat(slot, message, now)
+        acknowledged = Send(sender, messages.Ack(sequences=[message.sequence]))
+        return [acknowledged, *self.remove([slot], Event.LEAVE, now)]
+
+    def beat(self, slot: Slot, message: Beat, now: float) -> list[Action]:
+        slot.activity = message.activity
+        self._workers_hold_model |= message.holds_model
+        actions: list[Action] = []
+        if message.trains and not slot.has_entered:
+            slot.has_entered = True
+            actions += self.update_collectives()
+        return [Send(slot.node, self.roster()), *actions]
+
+    def _tick_running(self, now: float) -> list[Action]:
+        actions = self._keep_minimum(now)
+        actions += self.remove(self._detector.find_dead(self.table.live(), now), Event.LOSE, now)
+        actions += self._send_progress(now)
+        actions += self._answer(self._collective.tick(now))
         self._warn_of_identical(now)
-        self.finished |= now >= self._finish_at
-        return actions + self._tell_waiting(now)
+        self.finished |= now >= self._ending.exit_at()
+        return actions
 
     def _warn_of_identical(self, now: float) -> None:
-        if text := self._identical.warning([p.rank for p in self.live if p.role is Role.WORKER], now):
+        if text := self._identical.warning([slot.rank for slot in self.table.live_workers()], now):
             log.warning("%s", text)
 
-    def _tell_progress(self, now: float) -> list[Action]:
-        active = [process for process in self.live if process.state is State.ACTIVE]
-        workers = [process for process in active if process.role is Role.WORKER]
-        notice = self._progress or busy_notice(workers, self.config, now)
-        if notice is None or now < self._progress_told_at + notice.every:
+    def _send_progress(self, now: float) -> list[Action]:
+        notice = self._progress.take(self.table.live_workers(), now)
+        if notice is None:
             return []
-        self._progress, self._progress_told_at = None, now
         self.extend_deadlines(now)
-        return [Send(process.node, notice) for process in active]
+        return [Send(slot.node, notice) for slot in self.table.active()]
 
     def extend_deadlines(self, now: float) -> None:
         """Give the calls that wait here their timeouts again."""
         self._collective.extend(now)
 
-    def _patience(self, now: float) -> float:
-        """Return the seconds of silence after which an active process that cannot be reached is lost.
+    # --- barriers and all-gathers ----------------------------------------------------------------------------------
 
-        When all fall silent together, the scheduler's own link is the likely cause. If rounds go on without the
-        scheduler, it then waits as long as the others wait for it, and leaves them time to connect again afterwards.
-        """
-        dead_after = self.config.dead_after
-        hears_nobody = self.started and all(now - process.last_seen > dead_after / 2 for process in self.live)
-        if hears_nobody and self.config.min_workers and self.config.num_servers:
-            self._cut_off_at = now
-        return self.absence if now - self._cut_off_at < dead_after / 2 else silence_limit(self.config)
+    def call(self, slot: Slot, message: Barrier | AllGather, now: float) -> list[Action]:
+        return self._answer(self._collective.call(message, now, slot.incarnation))
 
-    def abandon(self, reason: str) -> list[Action]:
-        """Tell everybody that the scheduler ends before the job does; else they would learn it after `dead_after`."""
-        text = f"the scheduler exited before the job finished: {reason}"
-        error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
-        return [failed(process.node, error) for process in self.live]
+    def update_collectives(self) -> list[Action]:
+        """Let the collectives follow a change of the roster, and answer the calls that it settles."""
+        return self._answer(self._collective.follow(self.participants()))
 
-    @property
-    def live(self) -> list[Process]:
-        return [process for process in self.processes.values() if process.live]
+    def participants(self) -> Participants:
+        return Participants.of(self.table.workers.values(), self.policy.tolerates_loss)
 
-    def member(self, sender: str, message: Message, now: float) -> Process | KVStoreError:
-        """Return the member that sent this message, or why the sender is none. It counts as a heartbeat.
+    def _answer(self, answers: Iterable[Answer]) -> list[Action]:
+        actions: list[Action] = []
+        for rank, message, frames in answers:
+            slot = self.table.workers[rank]
+            if slot.state is SlotState.ACTIVE:
+                actions.append(Send(slot.node, message, frames))
+        return actions
 
-        Raises:
-            ProtocolError: the message is out of place, or speaks for another worker.
-        """
-        process = self.processes.get(sender)
-        if process is None:
-            text = (
-                "the scheduler does not recognize this process: one of the two was replaced or restarted during the job"
-            )
-            return PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
-        if process.is_replaceable:
-            return self._removal(process)
-        kind = type(message).__name__
-        if process.state is not State.ACTIVE and not isinstance(message, Beat | Leave):
-            raise ProtocolError(f"{process.describe()} is {process.state} and may not send {kind}")
-        rank = getattr(message, "rank", None)
-        if rank is not None and (process.role, process.rank) != (Role.WORKER, rank):
-            raise ProtocolError(f"{process.describe()} sent {kind} on behalf of worker {rank}")
-        process.hear(now)
-        return process
-
-    def _receive_member(
-        self, process: Process, message: Beat | Leave | Barrier | AllGather, now: float
-    ) -> list[Action]:
-        if isinstance(message, Barrier | AllGather):
-            return self.call(process, message, now)
-        process.report = message.report or process.report
-        if message.fingerprints:
-            self._identical.add(process.rank, message.fingerprints, now)
-            self._warn_of_identical(now)
-        if isinstance(message, Beat):
-            process.trains |= message.trains
-            process.activity = message.activity
-            self._workers_hold_model |= message.holds_model
-            return self.beat(process, now)
-        acknowledged = Send(process.node, messages.Ack(sequences=[message.sequence]))
-        return [acknowledged, *self.remove([process], State.LEFT, now)]
-
-    def beat(self, process: Process, now: float) -> list[Action]:
-        return [Send(process.node, self._roster())]
-
-    def _roster(self) -> messages.Roster:
-        workers = [process for process in self.live if process.role is Role.WORKER]
-        replacements = [messages.Replacement(p.rank, p.incarnation, p.trains) for p in workers if p.incarnation]
-        awaited = self.policy.outlasts and others_may_come(self.gone.values())
-        is_over = self.started and not workers and not awaited and not self.policy.returns
-        return messages.Roster(gone=list(self.gone.values()), replacements=replacements, job_is_over=is_over)
-
-    # --- coming ----------------------------------------------------------------------------------------------------
-
-    def _register(self, sender: str, message: Register, now: float) -> list[Action]:
-        process = self.processes.get(sender)
-        if process is None and self.policy.resumes and message.job:
-            return self._recognise(sender, message, now)
-        if process is None:
-            error = self.refusal_of(message)
-            if error:
-                return [failed(sender, error)]
-            if self._replaces and (text := self.why_wait(message)):
-                return [Send(sender, messages.Waiting(text=text))]
-            process = self._take_up(sender, message, now)
-        if process.is_replaceable and not self.policy.returns:
-            return [failed(sender, self._removal(process))]
-        if process.state is State.LEFT:
-            return []  # was under way when the process left
-        process.hear(now)
-        if process.state is State.JOINING and self.started and self.policy.returns:  # a newcomer
-            process.rank = self.ranks
-        if self.started:
-            process.state = State.ACTIVE
-            return self.let_in(process, message, now)
-        return self.start_job(now) if self.can_start(now) else []
-
-    def can_start(self, now: float) -> bool:
-        return len(self.processes) == self.config.num_workers + self.config.num_servers
-
-    def why_wait(self, register: Register) -> str:
-        """Return why a newcomer cannot replace a worker yet; '' if it can."""
-        if self._lost_worker(register) is None:
-            return "the job has no lost worker to replace; waiting to replace the next one that is lost"
-        return ""
-
-    def add_placeholder(self, role: Role, rank: int, template: Register, now: float) -> Process:
-        """Keep a rank under a node id like 'worker 3', until a process registers for it."""
-        register = structs.replace(template, role=role, rank=rank, endpoint="", host="", pid=0)
-        node = f"{role} {rank}"
-        self.processes[node] = Process(
-            node=node, register=register, last_seen=now, reachable=False, state=State.ACTIVE, rank=rank
-        )
-        return self.processes[node]
-
-    def _recognise(self, sender: str, register: Register, now: float) -> list[Action]:
-        """Take up a process that an earlier scheduler of this job let in; the first one shows that the job runs.
-
-        At that point every rank gets a placeholder. A process that stays away is lost.
-        """
-        if not self.started and register.job == self.job:
-            self.started, self.ranks = True, self.config.num_workers
-            self.processes.clear()  # processes that joined as if the job were new have to wait for a lost worker
-            for role in (Role.SERVER, Role.WORKER):
-                for rank in range(count(self.config, role)):
-                    self.add_placeholder(role, rank, register, now).trains = True
-            for gone in register.vacant:
-                if vacant := self.processes.get(f"{gone.role} {gone.rank}"):
-                    vacant.state, vacant.incarnation, self.gone[gone.role, gone.rank] = (
-                        State.VACANT,
-                        gone.incarnation,
-                        gone,
-                    )
-            self._update_collectives()
-        known = self.processes.get(f"{register.role} {register.rank}")
-        if (
-            known
-            and known.state is State.VACANT
-            and register.incarnation > self.gone[known.role, known.rank].incarnation
-        ):
-            known.state = State.ACTIVE  # it had joined, which the first process to come back did not know yet
-            del self.gone[known.role, known.rank]
-        if known is None or known.state is not State.ACTIVE or register.job != self.job:
-            text = f"{register.role} {register.rank} of job {register.job!r} was declared lost, or was replaced"
-            return [failed(sender, PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0))]
-        del self.processes[known.node]
-        known.node, known.register, known.incarnation, known.reachable = sender, register, register.incarnation, True
-        known.trains = register.trains
-        known.hear(now)
-        self.processes[sender] = known
-        if (
-            known.role is Role.SERVER
-        ):  # it reports the highest `incarnation` of any worker, which placeholders take over
-            for node, process in self.processes.items():
-                if node == f"{process.role} {process.rank}":
-                    process.incarnation = max(process.incarnation, known.incarnation)
-        early = [message for waiting, message in self._early if waiting == sender]
-        self._early = [(waiting, message) for waiting, message in self._early if waiting != sender]
-        actions = self.tell_start(known, now)
-        actions += [action for message in early for action in self._receive_member(known, message, now)]
-        ended, self._ended = self._ended, []
-        return actions + [action for launcher, message in ended for action in self.exited(launcher, message, now)]
-
-    def refusal_of(self, register: Register) -> KVStoreError | None:
-        """Return why a process that is not known under its node id may not join, or None."""
-        if register.settings:
-            return JoinError("this job has servers: for 'dist_gossip', launch it with gradkv launch --gossip")
-        return refusal(self.config, self.processes.values(), register, started=self.started, policy=self.policy)
-
-    def _take_up(self, sender: str, register: Register, now: float) -> Process:
-        """Keep a process whose node id is not known: a new one, or one that comes back from an earlier scheduler."""
-        process = self.process_type(node=sender, register=register, last_seen=now)
-        if self._replaces and (lost := self._lost_worker(register)) is not None:
-            del self.processes[lost.node]
-            process.rank, process.incarnation = lost.rank, lost.incarnation + 1
-        if register.job and register.rank is not None and self.policy.returns:
-            key = register.role, register.rank
-            known = next((known for known in self.processes.values() if (known.role, known.rank) == key), None)
-            if known is None:  # it joined after the earlier scheduler last wrote its journal
-                process.rank, process.state = register.rank, State.ACTIVE
-            else:
-                process = self.processes.pop(known.node)
-                process.node = sender
-        self.processes[sender] = process
-        return process
-
-    @property
-    def _replaces(self) -> bool:
-        """Whether a newcomer takes the place of a lost worker."""
-        return self.started and self.policy.outlasts and not self.policy.returns
-
-    def _lost_worker(self, register: Register) -> Process | None:
-        """Return the lost worker whose rank a newcomer asks for, if there is one.
-
-        A newcomer that asks for no rank replaces a worker that asked for none; others are replaced by their launcher.
-        """
-        if not all(process.register.endpoint for process in self.processes.values() if process.role is Role.SERVER):
-            return None  # this scheduler replaces another one, and not all servers have come back
-        lost = [
-            process
-            for process in self.processes.values()
-            if process.is_replaceable and process.role is Role.WORKER
-            and (register.rank == process.rank or register.rank is process.register.rank is None)
-        ]  # fmt: skip
-        return min(lost, key=lambda process: process.rank, default=None)
-
-    def start_job(self, now: float) -> list[Action]:
-        self.started, self.ranks = True, self.config.num_workers
-        for role in (Role.SERVER, Role.WORKER):
-            for node, rank in ranks(self.config, self.processes.values(), role).items():
-                process = self.processes[node]
-                process.rank, process.state = rank, State.ACTIVE
-        return [action for process in self.processes.values() for action in self.tell_start(process, now)]
-
-    def let_in(self, process: Process, register: Register, now: float) -> list[Action]:
-        """Let a process in while the job runs. Its `Start` was lost, or it comes back, or it is new."""
-        self.gone.pop((process.role, process.rank), None)
-        if process.role is Role.WORKER:
-            self.ranks = max(self.ranks, process.rank + 1)
-            self.finished, self._finish_at = False, math.inf
-        if self.policy.returns:
-            process.turns = None
-        return self.tell_start(process, now)
-
-    def tell_start(self, process: Process, now: float) -> list[Action]:
-        servers = {
-            server.rank: server.register.endpoint for server in self.processes.values() if server.role is Role.SERVER
-        }
-        start = messages.Start(
-            job=self.job, rank=process.rank, servers=[servers[rank] for rank in range(len(servers))],
-            min_workers=self.config.min_workers, incarnation=process.incarnation, roster=self._roster(),
-        )  # fmt: skip
-        return [Send(process.node, start)]
-
-    def waited_for(self) -> tuple[str, list[Process]]:
-        """Return for whom the job waits, as a text for people, and who should hear it."""
-        return ("", []) if self.started else (missing_text(self.config, self.processes.values()), self.live)
-
-    def _tell_waiting(self, now: float) -> list[Action]:
-        # Only at a tick: told at every arrival, a job of n processes would start with n * n messages.
-        text, processes = self.waited_for()
-        # The same text again in every heartbeat, since to those who join it is the scheduler's only heartbeat.
-        if not text or (text == self._told and now - self._told_at < self.config.heartbeat):
-            return []
-        self._told, self._told_at = text, now
-        return [Send(process.node, messages.Waiting(text=text)) for process in processes]
-
-    # --- going -----------------------------------------------------------------------------------------------------
+    # --- leaving ---------------------------------------------------------------------------------------------------
 
     def exited(self, sender: str, message: Exited, now: float) -> list[Action]:
-        """Note that a process has ended. It reports that itself, or its launcher does, by the rank it asked for."""
-        if message.replaced and message.role is Role.WORKER and self._workers_hold_model:
-            self.finished, self.begins_anew = (
-                True,
-                f"replacement worker {message.rank} can get the model only from a checkpoint",
-            )
+        """Note that a process has ended, or that a worker leaves an elastic job."""
+        if not self.started:
+            if self.policy.scheduler_restarts:
+                self._deferred.append((sender, message))
+            for process in self.rendezvous.of_role(message.role):
+                if process.register.rank == message.rank:
+                    del self.rendezvous.processes[process.node]
             return []
-        itself = self.processes.get(sender)
-        if itself is not None and (itself.role, itself.rank) == (message.role, message.rank):
-            itself.failed |= itself.live
-            return self.remove([itself], State.LOST, now, message.code, message.replaced)
-        live = [process for process in self.live if process.role is message.role]
-        wished = [process for process in live if process.register.rank == message.rank]
-        named = wished[-1:] or [process for process in live if process.rank == message.rank]
-        if message.incarnation is not None and any(process.incarnation > message.incarnation for process in named):
-            return []  # the sender was taken for lost, and its successor lives
-        known = self.gone.get((message.role, message.rank))
-        if not named and message.replaced and known is not None:  # already out, but the replacement is news
-            self.gone[known.role, known.rank] = structs.replace(known, replaced=True)
-            return [Send(process.node, self._roster()) for process in self.live]
-        return self.remove(named, State.LOST, now, message.code, message.replaced)
+        if message.replaced and message.role is Role.WORKER and self._workers_hold_model:
+            return self._restart_job(f"replacement worker {message.rank} can get the model only from a checkpoint")
+        slot = self.table.named_by(sender, message)
+        if slot is None:
+            return []
+        if message.vacates:
+            return self.remove([slot], Event.VACATE, now)
+        if slot.is_live:
+            slot.exit_code = message.code
+            slot.replaced = message.replaced
+            slot.failed |= slot is self.table.of_node(sender)
+            return self.remove([slot], Event.LOSE, now)
+        if message.replaced:  # the process is out already, but its replacement is news
+            slot.replaced = True
+            return self._broadcast_roster()
+        return []
 
-    def remove(
-        self, processes: Sequence[Process], state: State, now: float, code: int | None = None,
-        replaced: bool = False,
-    ) -> list[Action]:  # fmt: skip
-        """Move processes out of the job, unless they are out already, and tell the others.
-
-        `state` is left, lost or vacant. A process that was still joining is forgotten.
-        """
-        removed = []
-        for process in processes:
-            if not process.live:
-                continue
-            if process.state is State.JOINING:
-                del self.processes[process.node]
-                continue
-            process.state = state
-            gone = process.gone(now, code, replaced)
-            self.gone[gone.role, gone.rank] = gone
-            removed.append(process)
+    def remove(self, slots: Sequence[Slot], event: Event, now: float) -> list[Action]:
+        """Apply an event by which processes go out, unless they are out already, and announce it."""
+        removed = [slot for slot in slots if slot.is_live]
         if not removed:
             return []
+        for slot in removed:
+            self.table.apply(slot, event, now)
         # The original worker 0, unlike a replacement, gives the job its initial values and settings.
-        first = [
-            process for process in removed if process.role is Role.WORKER and process.rank == process.incarnation == 0
-        ]
-        if self._replaces and any(process.is_replaceable and not process.trains for process in first):
-            self.finished, self.begins_anew = True, "worker 0 was lost before its first push"
-            return []
-        live = self.live
-        if not live:
-            self._finish_at = max([now, *(process.last_seen + self.absence for process in self._may_return())])
-            self.finished = now >= self._finish_at
-        elif all(process.role is Role.SERVER for process in live):
-            awaited = self.policy.outlasts and others_may_come(self.gone.values())
-            self._finish_at = min(self._finish_at, now + (self.absence if awaited else LINGER))
-        return self.farewell(removed)
+        first = self.table.workers[0]
+        is_needed = first.incarnation == 0 and not first.has_entered
+        if self.policy.replaces_workers and first in removed and first.is_free and is_needed:
+            return self._restart_job("worker 0 was lost before its first push")
+        self.finished |= now >= self._ending.exit_at()
+        return self.announce(removed) + self.update_collectives()
 
-    @property
-    def absence(self) -> float:
-        """Seconds for which the job waits for the last ones to come back."""
-        return silence_limit(self.config) + self.config.timeout
+    def announce(self, removed: Sequence[Slot]) -> list[Action]:
+        return self._broadcast_roster()
 
-    def _may_return(self) -> list[Process]:
-        """Return the lost processes that nobody saw end."""
-        lost = {key for key, gone in self.gone.items() if gone.lost and gone.exit_code is None and self.policy.returns}
-        return [process for process in self.processes.values() if (process.role, process.rank) in lost]
+    def _broadcast_roster(self) -> list[Action]:
+        roster = self.roster()
+        return [Send(slot.node, roster) for slot in self.table.active()]
 
-    def farewell(self, removed: Sequence[Process]) -> list[Action]:
-        """Tell everybody which processes are out of the job, and end all calls that need them."""
-        if self.policy.outlasts:
-            answers = self._update_collectives()
-        else:
-            gone = [self.gone[process.role, process.rank] for process in removed if process.role is Role.WORKER]
-            answers = [answer for worker in gone for answer in self._collective.depart(worker)]
-        roster = self._roster()
-        return [Send(process.node, roster) for process in self.live] + self.answers(answers)
+    def _restart_job(self, reason: str) -> list[Action]:
+        self.finished = True
+        self.restart_reason = reason
+        return []
 
-    def _update_collectives(self) -> list[Answer]:
-        workers = [process for process in self.live if process.role is Role.WORKER]
-        original = {worker.rank for worker in workers if not worker.incarnation}
-        replacements = {worker.rank for worker in workers if worker.incarnation and worker.trains}
-        entering = {worker.rank for worker in workers} - original - replacements
-        return self._collective.expect(original, replacements, entering)
+    def _keep_minimum(self, now: float) -> list[Action]:
+        """Free the slots of early leavers. Below the minimum, extend all deadlines until the wait times out."""
+        actions: list[Action] = []
+        for slot in self._ending.early_leavers():
+            self.table.apply(slot, Event.VACATE, now)
+            actions += self._broadcast_roster()
+        stranded = self._ending.stranded_joiners()
+        actions += self._dismiss(stranded, Event.VACATE, "the training finished before this worker entered it", now)
+        failure = self._ending.check_minimum(now)
+        if failure:
+            log.error("%s", failure)
+            actions += self._dismiss(self.table.live_workers(), Event.LOSE, failure, now)
+            self.finished = True
+        elif self._ending.waits_for_joiners:
+            self._progress.pending = messages.Progress(every=min(self.config.heartbeat, self.config.timeout / 8))
+        return actions
 
-    def _removal(self, process: Process) -> PeerLostError:
-        gone = self.gone[process.role, process.rank]
-        if gone.vacant:
-            return PeerLostError(f"worker {gone.rank} has left the job", role=str(gone.role), rank=gone.rank, age=0.0)
-        if gone.exit_code is None:
-            reason = (
-                f"it sent no heartbeat for {gone.age:.1f} s and was unreachable "
-                f"(limit {self.config.dead_after:g} s, KVSTORE_DEAD_AFTER)"
-            )
-        else:
-            reason = f"its launcher saw it exit with code {gone.exit_code}"
-        text = f"this process was removed from the job: {gone.role} {gone.rank} was declared dead because {reason}"
-        return PeerLostError(text, role=str(gone.role), rank=gone.rank, age=gone.age)
-
-    # --- together --------------------------------------------------------------------------------------------------
-
-    def call(self, process: Process, message: Barrier | AllGather, now: float) -> list[Action]:
-        """Take a worker's part in a barrier or an all-gather."""
-        answers = self._update_collectives() if self._replaces else []
-        if process.turns is None:  # it joined late, so align its count of barriers with the job's
-            process.turns = self._collective.turn - message.turn
-        turn = message.turn + process.turns
-        answers += self._collective.call(structs.replace(message, turn=turn), now, process.incarnation)
-        return self.answers(answers)
-
-    def answers(self, answers: Iterable[Answer]) -> list[Action]:
-        answers = list(answers)
-        if not answers:
-            return []
-        nodes = {process.rank: process.node for process in self.live if process.role is Role.WORKER}
-        return [Send(nodes[rank], message, frames) for rank, message, frames in answers if rank in nodes]
-
-    # --- inspection ------------------------------------------------------------------------------------------------
-
-    def status(self, sequence: int, now: float) -> messages.Status:
-        roles = () if self.started else (Role.SERVER, Role.WORKER)
-        expected = {k: v for role in roles for k, v in ranks(self.config, self.processes.values(), role).items()}
-        return messages.Status(
-            sequence=sequence, role=Role.SCHEDULER, rank=0, job=self.job,
-            processes=[
-                process.status(expected.get(node, process.rank), now)
-                for node, process in self.processes.items()
-            ],
-            num_workers=self.config.num_workers, num_servers=self.config.num_servers,
-        )  # fmt: skip
+    def _dismiss(self, workers: Sequence[Slot], event: Event, reason: str, now: float) -> list[Action]:
+        errors = [failed(slot.node, JoinError(reason)) for slot in workers if slot.process is not None]
+        return [*errors, *self.remove(workers, event, now)]
 
 
 def failed(to: str, error: KVStoreError, sequence: int | None = None) -> Send:

@@ -1,4 +1,4 @@
-"""The scheduler's process: a machine behind a socket, until the job is over or a signal ends it."""
+"""The scheduler's process: a state machine behind a socket, until the job is over or a signal ends it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from kvstore.runtime.loop import Loop
 from kvstore.runtime.state_machine import Send
 from kvstore.server.observe.web import Observer
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
-from kvstore.server.scheduler.elastic import membership_of
 from kvstore.server.scheduler.membership import Membership
 from kvstore.shared_types import MUST_RESTART
 
@@ -49,34 +48,34 @@ def run_scheduler(
         ConfigError: the address cannot be listened on. CheckpointError: the file is not the journal of this job.
     """
     observer = observer or Observer()
-    machine, file = _membership(config, journal)
+    scheduler, file = _membership(config, journal)
     transport = ZmqTransport(config)
 
     def after_step() -> None:
         if file is not None:
             file.update()
-        observer.look(machine.status)
+        observer.look(scheduler.status)
 
     try:
         with caught_signals(transport.wake) as caught:
             endpoint = _bind(transport, config)
-            _log.info("the scheduler of job %s is listening at %s", machine.job, endpoint)
+            _log.info("the scheduler of job %s is listening at %s", scheduler.job, endpoint)
             ready(endpoint)
             observer.start()
-            loop = Loop.for_job(config, machine, transport, machine.job)
+            loop = Loop.for_job(config, scheduler, transport, scheduler.job)
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught), after_step)
-            if machine.begins_anew:
-                reason = f"{machine.begins_anew}, so the job must restart"
+            if scheduler.restart_reason:
+                reason = f"{scheduler.restart_reason}, so the job must restart"
                 _log.error(reason)
-                loop.perform(machine.abandon(reason))  # the others' launcher may not see that this process ended
+                loop.perform(scheduler.abandon(reason))  # the others' launcher may not see that this process ended
                 return MUST_RESTART
-            if machine.finished:
-                loop.send(Send(STARTER, machine.status(LAST, time.monotonic())))  # tells the launcher who was lost
+            if scheduler.finished:
+                loop.send(Send(STARTER, scheduler.status(LAST, time.monotonic())))  # names the lost workers
                 if file is not None:
                     file.remove()
                 return 0
-            loop.perform(machine.abandon(f"it was terminated by {signal.Signals(caught[0]).name}"))
+            loop.perform(scheduler.abandon(f"it was terminated by {signal.Signals(caught[0]).name}"))
             return STOPPED + caught[0]
     finally:
         transport.close(flush=FLUSH)
@@ -84,21 +83,21 @@ def run_scheduler(
 
 
 def _membership(config: Config, journal: Path | None) -> tuple[Membership, JournalFile | None]:
-    """Return the machine for this kind of job, and the journal that is to be kept."""
+    """Return the state machine for this kind of job, and the journal that is to be kept."""
     job = config.job or secrets.token_hex(8)
     if config.num_servers:
-        return membership_of(config, job), None
+        return Membership(config, job), None
     from kvstore.server.gossip.coordinator import Coordinator  # needs NumPy
     from kvstore.server.gossip.journal import JournalFile, read_journal
 
     if journal is None:
         return Coordinator(config, job), None
     known = read_journal(journal, config.job)
-    machine = Coordinator(config, known.job if known else job)
+    scheduler = Coordinator(config, known.job if known else job)
     if known is not None:
-        machine.resume(known, time.monotonic())
+        scheduler.resume(known, time.monotonic())
         _log.warning("resuming job %s at round %d", known.job, known.round)
-    return machine, JournalFile(journal, machine.journal, lambda: machine.final)
+    return scheduler, JournalFile(journal, scheduler.journal, lambda: scheduler.final)
 
 
 def _bind(transport: Transport, config: Config) -> str:

@@ -20,7 +20,7 @@ from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop
 from kvstore.runtime.member import Member
-from kvstore.server.scheduler.elastic import membership_of
+from kvstore.server.scheduler.membership import Membership
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.shared_types import Role
 
@@ -99,7 +99,7 @@ class Job:
         endpoint = transport.bind(bind_endpoints(config)[0])
         found.append(int(split_tcp(endpoint)[1]))
         ready.set()
-        Loop(membership_of(config, job), transport, Wire(job, config.limits), tick_every=0.02).run(self._stop.is_set)
+        Loop(Membership(config, job), transport, Wire(job, config.limits), tick_every=0.02).run(self._stop.is_set)
         transport.close(1.0)
 
     def _serve(self, config: Config, ready: threading.Event) -> None:

@@ -48,7 +48,7 @@ from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.runtime.member import Member
 from kvstore.runtime.state_machine import SCHEDULER, Send
 from kvstore.server.launch.plan import Plan
-from kvstore.server.scheduler.elastic import membership_of
+from kvstore.server.scheduler.membership import Membership
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
 from kvstore.shared_types import Failure, Frame, Key, Role
@@ -237,7 +237,7 @@ class Cluster:
         self.config = Config(num_workers=workers, num_servers=servers, **{**small, **settings})
         self.sync, self.average = sync, average
         self.simulator = Simulator(seed, faults)
-        scheduler = membership_of(self.config, "job")
+        scheduler = Membership(self.config, "job")
         self.simulator.add(SCHEDULER, scheduler, listen_as="memory://scheduler", wire=Wire("job"))
         self.servers = [f"server-{rank}" for rank in range(servers)]
         self.workers = [Worker(self, rank) for rank in range(self.config.initial_workers or workers)]

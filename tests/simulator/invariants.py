@@ -10,14 +10,13 @@ from kvstore.distributed.session.lane import Lane
 from kvstore.distributed.session.session import Session
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.roster import SlotState
 from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.server.gossip.gather import Gathering
 from kvstore.server.gossip.training import Training
 from kvstore.server.gossip.workers import Phase
-from kvstore.server.scheduler.admission import count
 from kvstore.server.scheduler.collective import Collective
 from kvstore.server.scheduler.membership import Membership
-from kvstore.server.scheduler.process import State
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
 from kvstore.server.shard.stored import StoredKey
@@ -55,46 +54,41 @@ def _(collective: Collective) -> None:
     for gathering in collective._gatherings.values():
         assert gathering.calls, f"{gathering.name} was opened by nobody"
         if gathering.outcome is None:
-            assert gathering.calls.keys() <= collective._original | collective._replacements | collective._entering, (
-                gathering
-            )
+            assert gathering.calls.keys() <= collective._workers.in_rounds | collective._workers.entering, gathering
             assert collective._obstacle(gathering) is None, f"{gathering.name} waits for a process that is gone"
             assert collective._awaited(gathering) - gathering.calls.keys(), f"{gathering.name} is not answered"
 
 
 @check.register
-def _(machine: Membership) -> None:
-    check(machine._collective)
-    for role in (Role.SERVER, Role.WORKER):
-        members = [process for process in machine.processes.values() if process.role is role]
-        total = count(machine.config, role)
-        taken = [process.rank for process in members if process.rank >= 0]
-        assert len(taken) == len(set(taken)), f"{role} ranks {taken}"
-        if not machine.policy.outlasts:
-            assert len(members) <= total, f"{len(members)} of {total} {role}s"
-            assert sorted(taken) == (list(range(total)) if machine.started else []), f"{role} ranks {taken}"
-    for node, process in machine.processes.items():
-        assert node == process.node
-        wanted = process.register.rank
-        assert machine.policy.outlasts or wanted is None or process.rank in (-1, wanted), f"{process} was renamed"
-        assert (process.state is State.JOINING) == (process.rank < 0) == (not machine.started), process
-        gone = machine.gone.get((process.role, process.rank))
-        assert (gone is None) == process.live, process
-        assert gone is None or gone.lost == process.is_replaceable, process
-    assert math.isinf(machine._finish_at) or not any(process.role is Role.WORKER for process in machine.live)
+def _(scheduler: Membership) -> None:
+    check(scheduler._collective)
+    table, policy = scheduler.table, scheduler.policy
+    assert not (scheduler.started and scheduler.rendezvous.processes), "a process waits for a job that runs"
+    for role, size in ((Role.SERVER, scheduler.config.num_servers), (Role.WORKER, policy.max_workers)):
+        assert len(scheduler.rendezvous.of_role(role)) <= size
+        assert policy.lost_may_return or list(table.of_role(role)) == list(range(size))
+    for slot in table.slots():
+        assert table.of_role(slot.role)[slot.rank] is slot
+        assert slot.process is None or table.of_node(slot.node) is slot, slot
+        assert slot.state is not SlotState.ACTIVE or slot.process is not None, slot
+        assert slot.state is not SlotState.RECONNECTING or slot.process is None, slot
+        assert scheduler.started or slot.state is SlotState.VACANT, slot
+        if scheduler.started and not policy.tolerates_loss:
+            assert slot.state is not SlotState.VACANT and slot.incarnation == 0, slot
+            assert slot.identity.wanted_rank in (None, slot.rank), f"{slot} was renamed"
+    assert all(slot.node == node for node, slot in table._by_node.items())
+    if scheduler.started and not policy.lost_may_return and not scheduler.finished:
+        assert scheduler._collective._workers == scheduler.participants(), "the collectives missed a change"
 
 
 @check.register
 def _(coordinator: Coordinator) -> None:
     check.dispatch(Membership)(coordinator)
-    for rank, worker in coordinator.workers.items():
-        assert rank == worker.rank and coordinator.processes[worker.node] is worker, worker
+    for worker in coordinator.workers.values():
         assert worker.phase is not Phase.TRAINING or worker.schema, worker
-    if not coordinator.started:
-        assert not coordinator.workers
-        return
-    check(coordinator.training)
-    assert math.isfinite(coordinator._finish_at) == (not coordinator.live)
+    if coordinator.started:
+        check(coordinator.training)
+        assert math.isfinite(coordinator._ending.exit_at()) == (not coordinator.workers.among())
 
 
 @check.register
@@ -102,13 +96,13 @@ def _(training: Training) -> None:
     check(training.gathering)
     paired = [rank for pair in training.plan.pairs for rank in pair]
     assert len(paired) == len(set(paired)), f"a worker is in two pairs: {training.plan}"
-    assert training.under_way or not training.waiting
+    assert training.in_progress or not training.waiting
     assert not training.waiting & training._ends.keys()
     for rank in training.waiting:
         worker = training._workers[rank]
-        assert worker.live, worker
-        assert (worker.told is None) == (worker.phase is Phase.SUSPECT), worker
-        assert worker.told is None or worker.told.round <= training.round, worker
+        assert worker.is_live, worker
+        assert (worker.open_round is None) == (worker.phase is Phase.SUSPECT), worker
+        assert worker.open_round is None or worker.open_round.round <= training.round, worker
 
 
 @check.register

@@ -59,10 +59,8 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     """First message of a worker or server, repeated until `Start` comes, and again when the scheduler was lost.
 
     `endpoint`: where the process listens. `rank`: the wanted one, None for any. `settings`: of a gossip worker, JSON
-    of `GossipSettings`. A process that was part of the job before names that `job`, the `rank` and the `incarnation`
-    that it
-    had there (see `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and which ranks
-    it knew to be `vacant`.
+    of `GossipSettings`. A process that was part of the job before names that `job`, its `rank` and `incarnation` (see
+    `Start`), whether it `trains` (see `Beat`), the last `round` in which it took part, and its copy of the `roster`.
     """
 
     role: Role
@@ -76,9 +74,9 @@ class Register(Tagged, frozen=True, kw_only=True, tag="register"):
     settings: str = ""
     job: str = ""
     round: Count = 0
-    incarnation: Count = field(default=0, name="life")  # gossip journals store this message
+    incarnation: Count = 0
     trains: bool = False
-    vacant: list[Gone] = []
+    roster: Roster = field(default_factory=Roster)
 
 
 class Waiting(Tagged, frozen=True, kw_only=True, tag="waiting"):

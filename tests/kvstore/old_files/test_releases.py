@@ -88,9 +88,10 @@ def test_gossip_journal(release):
     for name in ("job", "settings", "schema", "round", "ranks", "final"):
         assert resumed[name] == written[name]
     for now, then in zip(resumed["workers"], written["workers"], strict=True):
+        assert now["wanted_rank"] == then.get("register", {}).get("rank", then.get("wanted_rank"))
         then = {**then, **then.get("register", {}), "rank": then["rank"]}
         assert (now["rank"], now["schema"]) == (then["rank"], then["schema"])
-        assert all(now["register"][name] == then[name] for name in ("endpoint", "host", "pid"))
+        assert all(now[name] == then[name] for name in ("endpoint", "host", "pid"))
 
 
 @each_release

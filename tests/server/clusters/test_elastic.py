@@ -11,7 +11,7 @@ import pytest
 from kvstore.distributed.startup.assign import assignments
 from kvstore.errors import PeerLostError
 from kvstore.network.messages import Exited
-from kvstore.server.scheduler.membership import LINGER
+from kvstore.server.scheduler.ending import LINGER
 from kvstore.shared_types import Role
 from tests.simulator.network import Faults
 
@@ -222,7 +222,7 @@ def test_rank_0s_successor_need_not_end_its_rounds_to_set_the_optimizer(cluster:
 
 
 @pytest.mark.parametrize("pushed", [False, True])
-def test_job_that_lost_rank_0_before_its_first_push_begins_anew(make_cluster: MakeCluster, pushed: bool) -> None:
+def test_job_that_lost_rank_0_before_its_first_push_restarts(make_cluster: MakeCluster, pushed: bool) -> None:
     """Also if others have pushed: nobody knows what rank 0 had yet to give."""
     cluster = make_cluster(workers=2, servers=2, min_workers=1)
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
@@ -231,7 +231,7 @@ def test_job_that_lost_rank_0_before_its_first_push_begins_anew(make_cluster: Ma
     scheduler = cluster.simulator.machine("scheduler")
     cluster.simulator.kill("worker-0")
     cluster.simulator.run(DEATH)
-    assert (scheduler.finished, bool(scheduler.begins_anew)) == (not pushed, not pushed)
+    assert (scheduler.finished, bool(scheduler.restart_reason)) == (not pushed, not pushed)
 
 
 @pytest.mark.parametrize("told", [False, True])

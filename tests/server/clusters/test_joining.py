@@ -11,7 +11,7 @@ from kvstore.network.messages import Exited, Register
 from kvstore.network.report import Report
 from kvstore.network.wire import Wire
 from kvstore.runtime.state_machine import SCHEDULER
-from kvstore.server.scheduler.elastic import membership_of
+from kvstore.server.scheduler.membership import Membership
 from kvstore.shared_types import Role
 from tests.server.clusters.test_elastic import ELEMENTS, push_and_pull, sums
 
@@ -144,7 +144,7 @@ def test_joiner_that_is_alone_below_the_minimum_after_the_end_is_sent_away(make_
 
 def test_replaced_scheduler_learns_which_slots_are_vacant(make_cluster):
     cluster = elastic(make_cluster, job="job")
-    cluster.simulator.restart(SCHEDULER, membership_of(cluster.config, "job"), Wire("job"))
+    cluster.simulator.restart(SCHEDULER, Membership(cluster.config, "job"), Wire("job"))
     cluster.simulator.run(4.0)
     assert absent(cluster, cluster.workers[0]) == [2, 3]
     cluster.wait([worker.barrier(1) for worker in cluster.workers], 1.0)
@@ -164,7 +164,7 @@ def test_replaced_scheduler_learns_which_slots_are_vacant(make_cluster):
 def test_start_needs_rank_0_and_the_initial_workers_or_on_resuming_the_minimum(ranks, resume, starts):
     sizes = {"num_workers": 4, "num_servers": 1, "chunk_elements": 64}
     config = Config(**sizes, max_workers=4, remote_workers=4, initial_workers=3, min_workers=2, resume=resume)
-    scheduler = membership_of(config, "job")
+    scheduler = Membership(config, "job")
     scheduler.receive("server", Register(role=Role.SERVER, endpoint="there", **sizes), (), 0.0)
     for rank in ranks:
         scheduler.receive(str(rank), Register(role=Role.WORKER, rank=rank, **sizes), (), 0.0)

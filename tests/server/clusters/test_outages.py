@@ -1,4 +1,4 @@
-"""A job with remote workers outlasts every outage that is shorter than `dead_after`; on simulated time."""
+"""A job with remote workers survives every outage that is shorter than `dead_after`; on simulated time."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_an_outage_just_below_the_limit_loses_no_worker(make_cluster, seed, sile
     cluster.wait([operation for operation, _ in pulls])
     cluster.simulator.run(DEAD_AFTER)
     assert [set(value) for _, value in pulls] == [{2.0}, {2.0}]
-    assert not cluster.simulator.machine(SCHEDULER).gone
+    assert not cluster.simulator.machine(SCHEDULER).table.gone()
     assert cluster.simulator.machine("worker-1").member.state == "active"
 
 

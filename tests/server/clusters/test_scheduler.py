@@ -32,7 +32,7 @@ def back(cluster: Any, scheduler: Any, workers: int = 3) -> None:
     nodes = [*cluster.servers, *(worker.name for worker in cluster.workers)]
     members = [cluster.simulator.machine(name).member for name in nodes if cluster.simulator.is_alive(name)]
     cluster.run_until(
-        lambda: sum(process.reachable for process in scheduler.live) == len(members)
+        lambda: len(scheduler.table.active()) == len(members)
         and all(member.state is MemberState.ACTIVE for member in members),
         DEATH, "their return",
     )  # fmt: skip
@@ -53,7 +53,7 @@ def test_rounds_go_on_without_the_scheduler(cluster: Any) -> None:
         cluster.simulator.run(1.0)
     scheduler = restart(cluster)
     back(cluster, scheduler)
-    assert scheduler.started and not scheduler.gone
+    assert scheduler.started and not scheduler.table.gone()
     assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
     for worker in cluster.workers:
         worker.leave()
@@ -103,10 +103,7 @@ def test_who_was_replaced_is_shut_out_by_the_new_scheduler(cluster: Any) -> None
     newcomer.enter("w", lost)
     scheduler = restart(cluster)
     cluster.run_until(
-        lambda: (
-            newcomer.name in {p.node.partition("#")[0] for p in scheduler.live}
-            or len([p for p in scheduler.live if p.reachable]) == 5
-        ),
+        lambda: newcomer.name in {slot.node.partition("#")[0] for slot in scheduler.table.active()},
         DEATH,
         "their return",
     )
@@ -114,6 +111,21 @@ def test_who_was_replaced_is_shut_out_by_the_new_scheduler(cluster: Any) -> None
     member = cluster.simulator.machine(lost.name).member
     cluster.run_until(lambda: member.error is not None, DEATH, "the refusal")
     assert isinstance(member.error, PeerLostError) and "replaced" in str(member.error)
+
+
+def test_a_replaced_worker_that_reconnects_before_its_successor_does_not_get_the_slot(cluster: Any) -> None:
+    first, lost, third = cluster.workers
+    cluster.simulator.stop(lost.name)
+    sums(cluster, push_and_pull([first, third]), DEATH + Faults().silence)
+    successor = join(cluster, lost)
+    successor.enter("w", lost)
+    cluster.simulator.run(2.0)
+    cluster.simulator.cut(successor.name, SCHEDULER)
+    scheduler = restart(cluster)
+    cluster.run_until(lambda: len(scheduler.table.active()) == 4, DEATH, "the return of the others")
+    register = Register(role=Role.WORKER, rank=1, job="job", num_workers=3, num_servers=2, chunk_elements=64)
+    (answer,) = scheduler.receive("predecessor", register, (), cluster.simulator.now)
+    assert isinstance(answer.message, Failed) and "was replaced" in answer.message.failure.text
 
 
 def test_a_barrier_that_the_old_scheduler_did_not_answer(cluster: Any) -> None:
@@ -168,7 +180,7 @@ def test_the_new_scheduler_learns_whether_rank_0_can_be_replaced(cluster: Any, p
     back(cluster, scheduler)
     cluster.simulator.kill("worker-0")
     cluster.simulator.run(DEATH)
-    assert bool(scheduler.begins_anew) == (not pushed)
+    assert bool(scheduler.restart_reason) == (not pushed)
 
 
 @pytest.mark.parametrize("heals", [True, False])
@@ -181,8 +193,8 @@ def test_a_scheduler_that_hears_nobody_blames_its_own_link_for_a_while(cluster: 
             simulator.at(simulator.now + 3 * DEATH + 0.4 * number, simulator.heal, SCHEDULER, name)
     simulator.run(2 * DEATH)
     assert sums(cluster, push_and_pull(cluster.workers)) == [{7.0}] * 3
-    simulator.run(scheduler.absence)
-    assert (len(scheduler.gone), scheduler.finished) == ((0, False) if heals else (5, True))
+    simulator.run(scheduler.policy.return_timeout)
+    assert (len(scheduler.table.gone()), scheduler.finished) == ((0, False) if heals else (5, True))
 
 
 def test_a_worker_that_returns_too_late_to_another_scheduler_can_be_replaced(cluster: Any) -> None:

@@ -16,6 +16,7 @@ from kvstore.checkpoint.registry import Entry, Registry
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.errors import KVStoreError
+from kvstore.runtime.roster import RosterCopy
 from tests.simulator.network import Faults
 
 MakeCluster = Callable[..., Any]
@@ -110,7 +111,8 @@ def test_two_workers_ask_for_the_same_snapshot(seed: int, make_cluster: MakeClus
     for key in ("w", "slow"):
         cluster.init(key, np.zeros(ELEMENTS, np.float32))
     calls: list[Any] = [Calls(worker) for worker in cluster.workers]
-    members = [SimpleNamespace(rank=rank, job="", holds_model=False, leads=rank < 2) for rank in range(3)]
+    members = [SimpleNamespace(rank=rank, job="", holds_model=False, roster=RosterCopy()) for rank in range(3)]
+    members[1].roster.note_replacement(0, 1)  # in its copy rank 0 is entering, so both take themselves for the leader
     machines: list[Any] = [SimpleNamespace(member=member, snapshot_rounds=()) for member in members]
     snapshots = [
         writer_of(cluster, worker, calls[worker.rank], machine=machines[worker.rank]) for worker in cluster.workers

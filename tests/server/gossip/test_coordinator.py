@@ -23,8 +23,8 @@ from kvstore.network.messages import (
     Waiting,
 )
 from kvstore.network.messages.gossip import AskSource, Finish, Outcome, RoundEnd
+from kvstore.runtime.roster import SlotState
 from kvstore.server.gossip.workers import Phase
-from kvstore.server.scheduler.process import State
 from kvstore.shared_types import Role
 from tests.server.gossip.clusters.driver import Driver, settings, speed
 
@@ -34,10 +34,10 @@ def failure(job: Driver, node: str) -> tuple[str, str]:
     return failed.failure.error, failed.failure.text
 
 
-def state(job: Driver, rank: int) -> State | Phase:
+def state(job: Driver, rank: int) -> SlotState | Phase:
     """The phase of a worker that is in the job, else how it went."""
     worker = job.coordinator.workers[rank]
-    return worker.phase if worker.state is State.ACTIVE else worker.state
+    return worker.phase if worker.state is SlotState.ACTIVE else worker.state
 
 
 # --- coming -----------------------------------------------------------------------------------------------------------
@@ -255,7 +255,7 @@ def test_a_finish_says_all_that_a_ready_does() -> None:
     assert state(job, 2) is Phase.DONE
     job.enter(3)
     job.send("n3", Finish(sequence=1, rank=3, round=1, schema="other", timeout=50.0))
-    assert state(job, 3) is State.LEFT
+    assert state(job, 3) is SlotState.LEFT
     (failed,) = job.take("n3", Failed)
     assert failed.failure.error == "MismatchError"
 
@@ -295,10 +295,10 @@ def test_death_needs_silence_and_a_broken_connection() -> None:
     for rank in (0, 1):
         job.send(f"n{rank}", Beat())
     job.tick(20.0)
-    assert state(job, 2) is not State.LOST
+    assert state(job, 2) is not SlotState.LOST
     job.lose("n2")
     job.tick(0.1)
-    assert state(job, 2) is State.LOST
+    assert state(job, 2) is SlotState.LOST
     job.send("n0", Beat())
     assert [gone.rank for gone in job.take("n0", Roster)[-1].gone] == [2]
     job.send("n2", Beat())
@@ -306,7 +306,7 @@ def test_death_needs_silence_and_a_broken_connection() -> None:
     job.enter(2, job="job", round=1)
     assert job.task(2).rank == 2
     job.ready(2)
-    assert job.coordinator.gone == {}
+    assert job.coordinator.table.gone() == []
 
 
 def test_partner_of_a_lost_worker_hears_at_once_and_others_at_their_next_beat() -> None:
@@ -329,9 +329,9 @@ def test_launcher_knows_workers_by_the_rank_they_wished_for() -> None:
     job.enter(8, rank=1)  # started in its place
     assert job.task(8).rank == 3
     job.send("launcher", Exited(role=Role.WORKER, rank=1, code=-9))
-    assert (state(job, 1), state(job, 3)) == (State.LOST, State.LOST)
+    assert (state(job, 1), state(job, 3)) == (SlotState.LOST, SlotState.LOST)
     job.send("n2", Exited(role=Role.WORKER, rank=2, code=1))
-    assert (state(job, 0), state(job, 2)) == (Phase.TRAINING, State.LOST)
+    assert (state(job, 0), state(job, 2)) == (Phase.TRAINING, SlotState.LOST)
 
 
 def test_end_of_the_job() -> None:
@@ -343,7 +343,7 @@ def test_end_of_the_job() -> None:
     job.enter(0)  # a message that was overtaken
     job.lose("n1")
     job.tick(7.0)
-    assert state(job, 1) is State.LOST
+    assert state(job, 1) is SlotState.LOST
     assert not job.coordinator.finished, "it may come back"
     job.tick(60.0)
     assert job.coordinator.finished

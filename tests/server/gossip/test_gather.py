@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from kvstore.network.messages import Failed, Register
+from kvstore.network.messages import Failed
 from kvstore.network.messages.gossip import Agreed, Finish, Gather, Result
 from kvstore.server.gossip.gather import Answer, Gathering
 from kvstore.server.gossip.workers import Worker
+from kvstore.server.scheduler.process import Identity
 from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
 
 def worker(rank: int, loss: float | None) -> Worker:
-    register = Register(role=Role.WORKER, endpoint=f"e{rank}", num_workers=5, num_servers=0, chunk_elements=64)
-    return Worker(node=f"n{rank}", register=register, last_seen=0.0, rank=rank, loss=loss)
+    return Worker(Role.WORKER, rank, identity=Identity(endpoint=f"e{rank}"), loss=loss)
 
 
 WORKERS = {rank: worker(rank, loss) for rank, loss in enumerate([0.5, 0.2, None, 0.3, 0.2])}
@@ -28,7 +28,7 @@ def finish(
 
 def called(gathering: Gathering, *ranks: int, now: float = 0.0, round: int = 1) -> None:
     for rank in ranks:
-        assert gathering.tell(finish(rank, round=round), now) == []
+        assert gathering.finish(finish(rank, round=round), now) == []
 
 
 def places(answers: list[Answer]) -> dict[int, tuple[int | None, list[int]]]:
@@ -61,7 +61,7 @@ def test_what_was_lost_is_told_again_until_it_is_answered() -> None:
     called(gathering, 0, 1)
     answers = dict(gathering.settle(False, 1.0))
     assert gathering.repeat(1) == [(1, answers[1])]
-    gathering.tell(finish(1, attempt=1), 2.0)
+    gathering.finish(finish(1, attempt=1), 2.0)
     assert gathering.repeat(1) == gathering.repeat(3) == []
     assert gathering.repeat(0) == [(0, answers[0])]
 
@@ -109,11 +109,11 @@ def test_it_is_given_once_all_who_wait_have_it() -> None:
     gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0, 1)
     gathering.settle(False, 1.0)
-    gathering.tell(finish(0, result), 1.0)
+    gathering.finish(finish(0, result), 1.0)
     assert gathering.settle(False, 1.0) == []
-    gathering.tell(finish(1, result), 1.0)
+    gathering.finish(finish(1, result), 1.0)
     assert agreed(gathering.settle(False, 1.0), result) == [0, 1]
-    gathering.tell(finish(1, result), 3.0)
+    gathering.finish(finish(1, result), 3.0)
     assert agreed(gathering.settle(False, 3.0), result) == [1], "again, as that was lost"
     assert gathering.settle(False, 3.0) == []
 
@@ -123,12 +123,12 @@ def test_a_final_model_that_is_there_is_handed_on() -> None:
     gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0, 1, 3)
     gathering.settle(False, 1.0)
-    gathering.tell(finish(3, result), 1.0)
+    gathering.finish(finish(3, result), 1.0)
     gathering.leave(0)
     answers = gathering.settle(False, 2.0)
     assert places(answers) == {3: (None, [1]), 1: (3, [])}
     assert [message.result for _, message in answers if isinstance(message, Gather)] == [result, result]
-    gathering.tell(finish(1, result), 2.0)
+    gathering.finish(finish(1, result), 2.0)
     assert agreed(gathering.settle(False, 2.0), result) == [1, 3]
     called(gathering, 4)
     assert places(gathering.settle(True, 3.0)) == {1: (None, [4]), 4: (1, [])}, "at once"
@@ -137,7 +137,7 @@ def test_a_final_model_that_is_there_is_handed_on() -> None:
 def test_another_coordinator_learns_who_has_it() -> None:
     """Its attempts have numbers that workers do not know yet."""
     gathering, result = Gathering("average", WORKERS), Result(1, 7, "d")
-    assert gathering.tell(finish(1, result, timeout=0.0, attempt=8), 1.0) == [(1, Agreed(sequence=11))]
+    assert gathering.finish(finish(1, result, timeout=0.0, attempt=8), 1.0) == [(1, Agreed(sequence=11))]
     called(gathering, 0)
     assert gathering.settle(True, 2.0) == [], "others may come back"
     answers = gathering.settle(False, 2.0)
@@ -147,7 +147,7 @@ def test_another_coordinator_learns_who_has_it() -> None:
 
 def test_after_more_rounds_it_is_outdated() -> None:
     gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
-    gathering.tell(finish(1, result, timeout=0.0), 1.0)
+    gathering.finish(finish(1, result, timeout=0.0), 1.0)
     called(gathering, 0, 3, round=2)
     answers = gathering.settle(False, 2.0)
     assert places(answers) == {0: (None, [3]), 3: (0, [])}
@@ -168,7 +168,7 @@ def test_half_the_time_counts_anew_for_each_final_model() -> None:
     gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0)
     gathering.settle(False, 1.0)
-    gathering.tell(finish(0, result), 1.0)
+    gathering.finish(finish(0, result), 1.0)
     assert agreed(gathering.settle(False, 1.0), result) == [0]
     called(gathering, 0, now=100.0, round=2)
     assert gathering.settle(True, 109.0) == []

@@ -9,15 +9,11 @@ import msgspec
 import pytest
 
 from kvstore.errors import CheckpointError
-from kvstore.network.messages import Register
 from kvstore.network.messages.gossip import Result
 from kvstore.server.gossip.journal import Journal, JournalFile, Known, read_journal
-from kvstore.shared_types import Role
 
-REGISTER = Register(
-    role=Role.WORKER, endpoint="tcp://h:1", host="h", pid=5, num_workers=3, num_servers=0, chunk_elements=64
-)
-JOURNAL = Journal(job="j", settings="{}", schema="s", round=7, ranks=3, workers=[Known(2, REGISTER, "s")])
+KNOWN = Known(rank=2, wanted_rank=1, endpoint="tcp://h:1", host="h", pid=5, schema="s")
+JOURNAL = Journal(job="j", settings="{}", schema="s", round=7, ranks=3, workers=[KNOWN])
 
 
 def test_what_is_written_is_read(tmp_path: Path) -> None:
@@ -39,6 +35,12 @@ def test_journal_of_another_job_is_refused(tmp_path: Path) -> None:
 def test_what_is_no_journal_is_refused(text: bytes, tmp_path: Path) -> None:
     (tmp_path / "journal").write_bytes(text)
     with pytest.raises(CheckpointError, match="is not a valid gossip journal"):
+        read_journal(tmp_path / "journal")
+
+
+def test_journal_of_a_later_version_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "journal").write_bytes(msgspec.json.encode(JOURNAL).replace(b'"version":3', b'"version":4'))
+    with pytest.raises(CheckpointError, match=r"is not a valid gossip journal.*version"):
         read_journal(tmp_path / "journal")
 
 

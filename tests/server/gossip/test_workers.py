@@ -7,22 +7,16 @@ from msgspec.json import encode
 
 from kvstore.errors import JoinError
 from kvstore.gossip.settings import GossipSettings
-from kvstore.network.messages import Register
+from kvstore.runtime.roster import SlotState
 from kvstore.server.gossip.coordinator import settings_error
 from kvstore.server.gossip.workers import Phase, Worker, Workers
-from kvstore.server.scheduler.process import State
 from kvstore.shared_types import Role
 
-REGISTER = Register(role=Role.WORKER, endpoint="e", num_workers=1, num_servers=0, chunk_elements=64)
 
-
-def workers(*states: State | Phase, ready: tuple[int, ...] = ()) -> Workers:
+def workers(*states: SlotState | Phase, ready: tuple[int, ...] = ()) -> Workers:
     found = Workers()
     for rank, state in enumerate(states):
-        found[rank] = worker = Worker(
-            node=f"n{rank}", register=REGISTER, rank=rank, state=State.ACTIVE, last_seen=0.0,
-            schema="s" if rank in ready else "",
-        )  # fmt: skip
+        found[rank] = worker = Worker(Role.WORKER, rank, SlotState.ACTIVE, schema="s" if rank in ready else "")
         if isinstance(state, Phase):
             worker.phase = state
         else:
@@ -35,7 +29,7 @@ def source(known: Workers, rank: int, lost: int | None = None) -> int | None:
     return None if found is None else found.rank
 
 
-J, A, S, D = Phase.PREPARING, Phase.TRAINING, Phase.SUSPECT, State.LOST
+J, A, S, D = Phase.PREPARING, Phase.TRAINING, Phase.SUSPECT, SlotState.LOST
 
 
 def test_first_models_come_down_a_tree() -> None:
@@ -55,7 +49,7 @@ def test_those_who_have_a_model_are_asked_first_and_in_turn() -> None:
     known[2].served = 1
     assert source(known, 4) == 3
     assert source(known, 4, lost=3) == 2
-    known[2].state = known[3].state = State.LOST
+    known[2].state = known[3].state = SlotState.LOST
     assert source(known, 4) == 1, "a suspect is better than nobody"
 
 

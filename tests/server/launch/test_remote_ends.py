@@ -74,7 +74,7 @@ def test_a_worker_that_reported_its_own_failure_did_not_stop_responding(make_clu
     simulator.call("worker-1", lambda machine: machine.member.abort())
     simulator.kill("worker-2")
     scheduler = simulator.machine("scheduler")
-    cluster.run_until(lambda: len(scheduler.gone) == 2)
+    cluster.run_until(lambda: len(scheduler.table.gone()) == 2)
     supervision.hear_status(scheduler.status(0, simulator.now).processes)
     assert supervision.losses == (
         "the job lost worker 1 on h, which reported an error; worker 2 on h, which stopped responding"

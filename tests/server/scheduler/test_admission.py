@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.config import Config
-from kvstore.errors import JoinError, MismatchError
-from kvstore.network.messages import Register
-from kvstore.server.scheduler.admission import missing_text, ranks, refusal
-from kvstore.server.scheduler.process import Policy, Process
+from kvstore.errors import JoinError, KVStoreError, MismatchError
+from kvstore.network.messages import Failed, Register
+from kvstore.server.scheduler.membership import Membership
 from kvstore.shared_types import Role
 
 CONFIG = Config(num_workers=3, num_servers=2)
@@ -23,12 +22,19 @@ def register(role: Role = W, rank: int | None = None, **changes: object) -> Regi
     return Register(role=role, rank=rank, **{**fields, **changes})  # type: ignore[arg-type]
 
 
-def processes(*members: tuple[Role, int | None]) -> list[Process]:
-    found = []
+def scheduler_with(members: list[tuple[Role, int | None]]) -> Membership:
+    scheduler = Membership(CONFIG, "job")
     for i, (role, wanted) in enumerate(members):
         message = register(role, wanted, host=f"host{i}", pid=100 + i, endpoint="tcp://h" if role is S else "")
-        found.append(Process(node=f"n{i}", register=message, last_seen=0.0))
-    return found
+        scheduler.receive(f"n{i}", message, (), 0.0)
+    return scheduler
+
+
+def refusal(scheduler: Membership, message: Register) -> KVStoreError | None:
+    for send in scheduler.receive("new", message, (), 0.0):
+        if isinstance(send.message, Failed):
+            return send.message.failure.to_error()
+    return None
 
 
 @pytest.mark.parametrize(
@@ -42,7 +48,7 @@ def processes(*members: tuple[Role, int | None]) -> list[Process]:
     ],
 )
 def test_ranks(members: list[tuple[Role, int | None]], expected: dict[str, int]) -> None:
-    assert ranks(CONFIG, processes(*members), W) == expected
+    assert scheduler_with(members).rendezvous.ranks(W) == expected
 
 
 @pytest.mark.parametrize(
@@ -56,11 +62,11 @@ def test_ranks(members: list[tuple[Role, int | None]], expected: dict[str, int])
     ],
 )
 def test_missing_text(members: list[tuple[Role, int | None]], expected: str) -> None:
-    assert missing_text(CONFIG, processes(*members)) == expected
+    assert scheduler_with(members).waiting()[0] == expected
 
 
 def test_missing_text_of_a_large_job_stays_short() -> None:
-    text = missing_text(Config(num_workers=4096, num_servers=1), [])
+    text, _ = Membership(Config(num_workers=4096, num_servers=1), "job").waiting()
     assert "workers 0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 4086 more" in text
 
 
@@ -96,7 +102,9 @@ REFUSED = [
 def test_refusal(
     message: Register, members: list[tuple[Role, int | None]], started: bool, kind: type[Exception], parts: list[str]
 ) -> None:
-    error = refusal(CONFIG, processes(*members), message, started=started, policy=Policy())
+    scheduler = scheduler_with([*members, (S, 0), (S, 1)] if started else members)
+    assert scheduler.started == started
+    error = refusal(scheduler, message)
     assert type(error) is kind
     for part in parts:
         assert part in str(error)
@@ -107,4 +115,4 @@ def test_refusal(
     [(register(), []), (register(rank=2), [(W, 0), (W, None)]), (register(), [(W, 2), (W, 1)]), (register(S, 1), FULL)],
 )
 def test_admitted(message: Register, members: list[tuple[Role, int | None]]) -> None:
-    assert refusal(CONFIG, processes(*members), message, policy=Policy()) is None
+    assert refusal(scheduler_with(members), message) is None

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.errors import ProtocolError
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
-from kvstore.server.scheduler.collective import Answer, Collective
+from kvstore.server.scheduler.collective import Answer, Collective, Participants
 from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
@@ -95,7 +95,7 @@ def test_gone_worker_ends_waits_of_now_and_later(gone: Gone, kind: str) -> None:
     collective = Collective(3)
     collective.call(barrier(0), 0.0)
     collective.call(gather(1, "x"), 0.0)
-    answers = collective.depart(gone)
+    answers = collective.follow(Participants({0, 1, 2}, gone={2: gone}))
     assert failures(answers) == [(0, kind), (1, kind)]
     failed = answers[0][1]
     assert isinstance(failed, Failed)
@@ -108,10 +108,10 @@ def test_gone_worker_ends_waits_of_now_and_later(gone: Gone, kind: str) -> None:
     check(collective)
 
 
-def test_lost_worker_with_exit_code_is_told_so() -> None:
+def test_lost_worker_with_exit_code_is_named_with_it() -> None:
     collective = Collective(2)
     collective.call(barrier(0), 0.0)
-    (answer,) = collective.depart(Gone(Role.WORKER, 1, True, 0.5, -9))
+    (answer,) = collective.follow(Participants({0, 1}, gone={1: Gone(Role.WORKER, 1, True, 0.5, -9)}))
     assert "worker 1 ended with exit code -9; its last heartbeat was 0.5 s before" in text_of(answer)
 
 
@@ -120,7 +120,7 @@ def test_worker_that_called_before_it_left_counts_but_not_one_that_died() -> Non
         collective = Collective(3)
         collective.call(barrier(0), 0.0)
         collective.call(barrier(2), 0.0)
-        answers = collective.depart(gone)
+        answers = collective.follow(Participants({0, 1, 2}, gone={2: gone}))
         if not answers:
             answers = collective.call(barrier(1), 0.0)
         assert [type(message).__name__ for _, message, _ in answers] == expected
@@ -131,7 +131,7 @@ def test_settled_call_stays_settled() -> None:
     collective = Collective(3)
     for rank in range(3):
         collective.call(barrier(rank), 0.0)
-    assert collective.depart(LOST) == []
+    assert collective.follow(Participants({0, 1, 2}, gone={2: LOST})) == []
     assert collective.tick(59.0) == []
     assert collective.call(barrier(1), 59.0) == acks(1)
 
@@ -192,10 +192,12 @@ def test_complete_when_all_that_can_have_called() -> None:
     collective = Collective(3)
     collective.call(barrier(0, sequence=5), 0.0)
     collective.call(barrier(2, sequence=7), 2.0)
-    assert collective.expect({0, 2}) == [Answer(0, Ack(sequences=[5])), Answer(2, Ack(sequences=[7]))], "1 was lost"
+    assert collective.follow(Participants({0, 2})) == [Answer(0, Ack(sequences=[5])), Answer(2, Ack(sequences=[7]))], (
+        "1 was lost"
+    )
     assert collective.call(barrier(0, sequence=5), 4.0) == [Answer(0, Ack(sequences=[5]))], "its answer was lost"
     assert collective.call(barrier(0, 1, sequence=6), 4.0) == [], "the next barrier"
-    assert collective.expect({0, 2}) == []
+    assert collective.follow(Participants({0, 2})) == []
     check(collective)
 
 
@@ -203,12 +205,12 @@ def test_calls_of_the_lost_are_forgotten_with_their_deadlines() -> None:
     collective = Collective(3)
     collective.call(barrier(0, timeout=5.0), 0.0)
     collective.call(barrier(1, timeout=50.0), 0.0)
-    assert collective.expect({1, 2}) == []
+    assert collective.follow(Participants({1, 2})) == []
     assert collective.tick(10.0) == []
     assert collective.call(barrier(2), 11.0) == acks(1, 2)
-    assert collective.expect({0, 1, 2}) == []
+    assert collective.follow(Participants({0, 1, 2})) == []
     collective.call(barrier(0, 1), 12.0)
-    assert collective.expect({1, 2}) == []
+    assert collective.follow(Participants({1, 2})) == []
     assert not collective.waits
     check(collective)
 
@@ -227,7 +229,7 @@ def test_joiners_do_not_keep_old_calls() -> None:
     for turn in (1, 2, 3):
         collective.call(barrier(0, turn), 0.0)
         collective.call(barrier(1, turn), 0.0)
-    collective.expect({0, 1, 2})
+    collective.follow(Participants({0, 1, 2}))
     collective.tick(100.0)
     assert not collective._gatherings
 
@@ -237,7 +239,7 @@ def test_replacement_passes_barriers_and_gets_the_settings_of_the_job() -> None:
     for turn, value in enumerate(("first", "second")):
         for rank in (0, 1):
             collective.call(gather(rank, value, turn, topic), 0.0)
-    collective.expect({0}, entering={1})
+    collective.follow(Participants({0}, entering={1}))
     collective.tick(1000.0)
     assert collective.call(barrier(1), 1000.0, incarnation=1) == acks(1)
     for value, recorded in (("first", "first"), ("other", "second")):
@@ -249,7 +251,7 @@ def test_replacement_passes_barriers_and_gets_the_settings_of_the_job() -> None:
 
 def test_all_gather_at_a_round_waits_for_replacements_and_puts_an_original_worker_first() -> None:
     collective = Collective(3)
-    collective.expect({2}, replacements={1}, entering={0})
+    collective.follow(Participants({2}, replacements={1}, entering={0}))
     assert collective.call(gather(0, "entering", round=7), 0.0, incarnation=1) == []
     assert collective.call(gather(2, "original", round=7), 0.0) == []
     answers = collective.call(gather(1, "replacement", round=7), 0.0, incarnation=1)
@@ -261,7 +263,7 @@ def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_ro
     collective = Collective(2)
     collective.call(gather(0, "a", round=7), 0.0)
     collective.call(gather(1, "b", round=7), 0.0)
-    collective.expect({0}, entering={1})
+    collective.follow(Participants({0}, entering={1}))
     collective.tick(1000.0)
     (answer,) = collective.call(gather(1, "late", round=7, sequence=99), 1000.0, incarnation=1)
     assert values_of(answer) == [(0, "a"), (1, "b")] and answer.message.is_late
@@ -272,7 +274,7 @@ def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_ro
 
 def test_barrier_of_the_original_workers_is_no_deadlock_with_a_waiting_replacement() -> None:
     collective = Collective(3)
-    collective.expect({0, 1}, replacements={2})
+    collective.follow(Participants({0, 1}, replacements={2}))
     assert collective.call(gather(2, "c", round=7), 0.0, incarnation=1) == []
     assert collective.call(barrier(0), 0.0) == []
     assert collective.call(barrier(1), 0.0) == acks(0, 1)

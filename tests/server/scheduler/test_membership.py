@@ -1,10 +1,11 @@
-"""The scheduler's machine: tables of events and what they lead to. Times are plain numbers."""
+"""The scheduler's state machine: tables of events and what they lead to. Times are plain numbers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
 import pytest
+from msgspec import structs
 
 from kvstore.config import Config
 from kvstore.errors import ProtocolError
@@ -30,7 +31,8 @@ from kvstore.network.messages import (
 )
 from kvstore.network.report import Report
 from kvstore.runtime.state_machine import Action, Send
-from kvstore.server.scheduler.membership import LINGER, Membership
+from kvstore.server.scheduler.ending import LINGER
+from kvstore.server.scheduler.membership import Membership
 from kvstore.shared_types import Role
 from tests.simulator.invariants import check
 
@@ -50,24 +52,24 @@ WORKER, SERVER = register(Role.WORKER), register(Role.SERVER)
 
 
 class Driver:
-    """Feeds a machine, checks it after every step, and returns sends as (to, message)."""
+    """Feeds a scheduler, checks it after every step, and returns sends as (to, message)."""
 
-    def __init__(self) -> None:
-        self.machine = Membership(CONFIG, "j1")
+    def __init__(self, config: Config = CONFIG) -> None:
+        self.scheduler = Membership(config, "j1")
 
     def _sends(self, actions: Iterable[Action]) -> list[tuple[str, Message]]:
         sends = [(action.to, action.message) for action in actions if isinstance(action, Send)]
-        check(self.machine)
+        check(self.scheduler)
         return sends
 
     def receive(self, sender: str, message: Message, now: float) -> list[tuple[str, Message]]:
-        return self._sends(self.machine.receive(sender, message, (), now))
+        return self._sends(self.scheduler.receive(sender, message, (), now))
 
     def tick(self, now: float) -> list[tuple[str, Message]]:
-        return self._sends(self.machine.tick(now))
+        return self._sends(self.scheduler.tick(now))
 
     def unreachable(self, to: str, now: float) -> list[tuple[str, Message]]:
-        return self._sends(self.machine.unreachable(to, now))
+        return self._sends(self.scheduler.unreachable(to, now))
 
     def failure(self, sender: str, message: Message, now: float) -> tuple[str, str]:
         ((to, answer),) = self.receive(sender, message, now)
@@ -104,7 +106,7 @@ def test_start_when_complete() -> None:
     assert driver.receive("w0", WORKER, 0.0) == []
     assert driver.receive("s0", SERVER, 0.0) == []
     assert driver.receive("w0", WORKER, 0.1) == []  # again: changes nothing
-    assert not driver.machine.started
+    assert not driver.scheduler.started
     assert driver.receive("w1", WORKER, 0.2) == [("w0", start(0)), ("s0", start(0)), ("w1", start(1))]
     assert driver.receive("w1", WORKER, 0.3) == [("w1", start(1))]  # its Start was lost
     assert driver.tick(10.0) == [("w0", Probe()), ("s0", Probe()), ("w1", Probe())]  # and no Waiting
@@ -117,7 +119,7 @@ def test_wanted_ranks_are_honoured_whatever_the_order() -> None:
     assert driver.receive("a", register(Role.WORKER, 0), 0.0) == [("b", start(1)), ("s", start(0)), ("a", start(0))]
 
 
-def test_joiners_are_told_on_change_and_in_every_heartbeat() -> None:
+def test_joiners_get_a_notice_on_change_and_in_every_heartbeat() -> None:
     driver = Driver()
     driver.receive("w0", WORKER, 0.0)
     first_waiting = Waiting(text="0 of 1 servers and 1 of 2 workers registered; missing: server 0; worker 1")
@@ -131,8 +133,8 @@ def test_joiners_are_told_on_change_and_in_every_heartbeat() -> None:
         (2.25, None, [("w0", two), ("s0", two)]),
     ]
     for now, message, expected in table:
-        for process in driver.machine.processes.values():
-            process.hear(now)
+        for process in driver.scheduler.rendezvous.processes.values():
+            process.note_heartbeat(now)
         assert (driver.tick(now) if message is None else driver.receive("s0", message, now)) == expected, now
 
 
@@ -154,7 +156,7 @@ def test_refused_while_joining_and_the_others_still_start(message: Register, kin
     assert ("w0", start(0)) in driver.receive("w0", WORKER, 1.0)
 
 
-def test_a_gossip_worker_hears_how_to_launch_its_job() -> None:
+def test_a_gossip_worker_learns_how_to_launch_its_job() -> None:
     enter = register(Role.WORKER, endpoint="tcp://h:1", settings="{}")
     error, text = Driver().failure("n", enter, 1.0)
     assert (error, "launch --gossip" in text) == ("JoinError", True)
@@ -189,7 +191,7 @@ def test_dropped_joiner_that_lives_comes_back_with_its_next_register() -> None:
     driver.receive("w0", WORKER, 0.0)
     driver.unreachable("w0", 0.5)
     driver.tick(1.0)
-    assert driver.machine.processes == {}
+    assert driver.scheduler.rendezvous.processes == {}
     driver.receive("w0", WORKER, 1.5)
     driver.receive("s0", SERVER, 1.5)
     assert ("w0", start(0)) in driver.receive("w1", WORKER, 1.5)
@@ -223,7 +225,7 @@ def test_silent_process_with_a_standing_connection_is_never_lost(started: Driver
     """Code that holds Python's lock: no beats, but ZeroMQ's threads keep the connection, so probes can be sent."""
     sent = started.keep_alive("w0", "s0", until=120)
     assert sent == [("w1", Probe())] * 118
-    assert started.machine.gone == {}
+    assert started.scheduler.roster() == Roster()
 
 
 def test_silent_process_is_probed_once_a_heartbeat(started: Driver) -> None:
@@ -238,7 +240,7 @@ def test_broken_connection_that_comes_back_is_no_death(started: Driver) -> None:
     started.unreachable("w1", 3.0)
     started.receive("w1", Beat(), 4.5)
     assert [message for _, message in started.keep_alive("w0", "s0", start=5, until=30)] == [Probe()] * 24
-    assert started.machine.gone == {}
+    assert started.scheduler.roster() == Roster()
 
 
 def test_launcher_reports_an_exit_at_once(started: Driver) -> None:
@@ -249,7 +251,7 @@ def test_launcher_reports_an_exit_at_once(started: Driver) -> None:
     assert "its launcher saw it exit with code 3" in started.failure("w1", Beat(), 0.7)[1]
 
 
-def test_leave_is_acknowledged_and_told(started: Driver) -> None:
+def test_leave_is_acknowledged_and_announced(started: Driver) -> None:
     roster = Roster(gone=[Gone(Role.WORKER, 1, False)])
     assert started.receive("w1", Leave(sequence=4), 1.0) == [
         ("w1", Ack(sequences=[4])), ("w0", roster), ("s0", roster),
@@ -280,7 +282,7 @@ def test_all_gather_is_answered_to_all(started: Driver) -> None:
     ("message", "error"),
     [(Exited(role=Role.WORKER, rank=1, code=1), "PeerLostError"), (Leave(sequence=1), "PeerLeftError")],
 )
-def test_waiting_worker_is_told_who_is_gone(started: Driver, message: Message, error: str) -> None:
+def test_waiting_worker_learns_who_is_gone(started: Driver, message: Message, error: str) -> None:
     started.receive("w0", barrier(0), 1.0)
     (answer,) = [m for to, m in started.receive("w1", message, 2.0) if to == "w0" and isinstance(m, Failed)]
     assert (answer.sequence, answer.failure.error, answer.failure.facts["rank"]) == (1, error, 1)
@@ -311,10 +313,10 @@ def test_message_out_of_place(started: Driver, sender: str, message: Message, pa
         sender = "w1"
     with pytest.raises(ProtocolError, match=part):
         started.receive(sender, message, 1.0)
-    check(started.machine)
+    check(started.scheduler)
 
 
-def test_stranger_hears_that_it_is_not_known(started: Driver) -> None:
+def test_stranger_learns_that_it_is_not_known(started: Driver) -> None:
     error, text = started.failure("x", Beat(), 1.0)
     assert error == "PeerLostError"
     assert "does not recognize this process" in text
@@ -339,26 +341,42 @@ def test_status_before_and_after_the_start() -> None:
     ((_, status),) = driver.receive("anybody", AskStatus(sequence=6), 7.0)
     assert isinstance(status, Status)
     assert [(process.role.value, process.rank, process.state, process.endpoint) for process in status.processes] == [
-        ("worker", 1, "left", ""), ("worker", 0, "lost", ""), ("server", 0, "active", SERVERS[0]),
+        ("worker", 0, "lost", ""), ("worker", 1, "left", ""), ("server", 0, "active", SERVERS[0]),
     ]  # fmt: skip
 
 
 def test_finished_when_all_are_gone(started: Driver) -> None:
-    assert not Driver().machine.finished
+    assert not Driver().scheduler.finished
     started.receive("w0", Leave(sequence=1), 1.0)
     started.receive("l", Exited(role=Role.WORKER, rank=1, code=1), 2.0)
-    assert not started.machine.finished
+    assert not started.scheduler.finished
     started.receive("s0", Leave(sequence=1), 3.0)
-    assert started.machine.finished
+    assert started.scheduler.finished
 
 
 def test_finished_soon_after_the_last_worker_even_if_servers_stay(started: Driver) -> None:
     started.receive("w0", Leave(sequence=1), 1.0)
     started.receive("w1", Leave(sequence=1), 2.0)
     started.tick(2.0 + LINGER - 0.1)
-    assert not started.machine.finished
+    assert not started.scheduler.finished
     started.tick(2.0 + LINGER)
-    assert started.machine.finished
+    assert started.scheduler.finished
+
+
+@pytest.mark.parametrize(
+    ("min_workers", "last", "is_over"),
+    [
+        (0, Exited(role=Role.WORKER, rank=1, code=1), True),
+        (1, Exited(role=Role.WORKER, rank=1, code=1), False),
+        (1, Leave(sequence=1), True),
+    ],
+)
+def test_servers_learn_whether_the_job_is_over(min_workers: int, last: Message, is_over: bool) -> None:
+    driver = Driver(structs.replace(CONFIG, min_workers=min_workers))
+    for node, message in (("w0", WORKER), ("s0", SERVER), ("w1", WORKER), ("w0", Beat(trains=True))):
+        driver.receive(node, message, 0.0)
+    assert not dict(driver.receive("launcher", Exited(role=Role.WORKER, rank=0, code=1), 1.0))["s0"].job_is_over
+    assert dict(driver.receive("w1", last, 2.0))["s0"].job_is_over == is_over
 
 
 def test_status_has_the_latest_report_of_each_process(started: Driver) -> None:
@@ -366,5 +384,5 @@ def test_status_has_the_latest_report_of_each_process(started: Driver) -> None:
     for message in (Beat(report=first), Beat(report=last), Beat()):
         started.receive("w0", message, 1.0)
     started.receive("w1", Leave(sequence=5, report=first), 1.0)
-    reports = {process.rank: process.report for process in started.machine.status(0, 1.0).processes[::2]}
+    reports = {process.rank: process.report for process in started.scheduler.status(0, 1.0).processes[:2]}
     assert reports == {0: last, 1: first}

@@ -15,7 +15,7 @@ def test_dead_is_silent_and_out_of_reach() -> None:
     process.reachable = False
     assert not process.is_dead(25.0, 15.0), "not silent for long enough"
     assert process.is_dead(25.1, 15.0)
-    process.hear(25.2)
+    process.note_heartbeat(25.2)
     assert process.reachable
     assert not process.is_dead(100.0, 15.0)
 

@@ -1,0 +1,112 @@
+"""When a job is over, and for how long it waits for more workers. Pure; it only reads the roster."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from kvstore.runtime.roster import SlotState
+from kvstore.server.scheduler.policy import Policy
+from kvstore.server.scheduler.roster import Slot, SlotTable
+
+log = logging.getLogger("kvstore.server")
+
+LINGER = 5.0
+"""Seconds the scheduler stays for servers that have not left after the job is over."""
+
+
+class Ending:
+    """The rules for the end of a job that has started."""
+
+    def __init__(self, policy: Policy, table: SlotTable) -> None:
+        self._policy = policy
+        self._table = table
+        self._short_since = math.inf
+
+    @property
+    def job_is_over(self) -> bool:
+        """Whether no worker is left, and none will come. Servers learn this with the roster, and then leave."""
+        return not self._table.live_workers() and not self._workers_may_come()
+
+    def exit_at(self) -> float:
+        """Return when the scheduler ends, unless the roster changes before."""
+        if self._table.live_workers():
+            return math.inf
+        last_change = max(slot.changed_at for slot in self._table.slots())
+        if not self._table.live():
+            returns = [slot.last_seen + self._policy.return_timeout for slot in self._may_return()]
+            return max([last_change, *returns])
+        if self.job_is_over:
+            return last_change + LINGER
+        if self.waits_for_joiners:
+            return math.inf  # `check_minimum` has the deadline
+        return last_change + self._policy.return_timeout
+
+    def _workers_may_come(self) -> bool:
+        if not self._policy.replaces_workers:
+            return bool(self._may_return())
+        if any(slot.replaced for slot in self._table.slots()):
+            return True
+        has_servers = all(server.is_live for server in self._table.servers.values())
+        return has_servers and not self._finished_workers()
+
+    def _may_return(self) -> list[Slot]:
+        """Return the lost gossip workers that were not seen to exit."""
+        if not self._policy.lost_may_return:
+            return []
+        return [slot for slot in self._table.slots() if slot.state is SlotState.LOST and slot.exit_code is None]
+
+    def _finished_workers(self) -> list[Slot]:
+        return [slot for slot in self._table.workers.values() if slot.state is SlotState.LEFT]
+
+    # --- elastic jobs ----------------------------------------------------------------------------------------------
+
+    @property
+    def _is_below_minimum(self) -> bool:
+        # No worker is expected to join a fixed job, so there the workers' own timeouts limit the wait.
+        return self._policy.is_elastic and len(self._table.live_workers()) < self._policy.min_workers
+
+    @property
+    def waits_for_joiners(self) -> bool:
+        """Whether too few workers are left, although the training has not finished."""
+        return self._is_below_minimum and not self._finished_workers()
+
+    def early_leavers(self) -> list[Slot]:
+        """Return the workers that closed their stores, while others have gone on to later rounds."""
+        if not self._policy.is_elastic:
+            return []
+        latest = max((_round_of(slot) for slot in self._table.live_workers() if slot.has_entered), default=0)
+        return [slot for slot in self._finished_workers() if _round_of(slot) < latest]
+
+    def stranded_joiners(self) -> list[Slot]:
+        """Return the joiners that are left when the training has finished, if they are too few to run a round."""
+        if not self._is_below_minimum or not self._finished_workers():
+            return []
+        workers = self._table.live_workers()
+        if any(slot.has_entered or slot.incarnation == 0 for slot in workers):
+            return []  # they are about to finish too
+        return workers
+
+    def check_minimum(self, now: float) -> str:
+        """Log when the wait for joiners begins and ends. Once it has timed out, return why the job fails; else ''."""
+        minimum, timeout = self._policy.min_workers, self._policy.join_timeout
+        if not self.waits_for_joiners:
+            if self._short_since < math.inf and not self._is_below_minimum:
+                log.warning("the job has its minimum of workers again (--min-workers %d)", minimum)
+            self._short_since = math.inf
+            return ""
+        shortage = (
+            f"the job has {len(self._table.live_workers())} of the {minimum} workers that it needs (--min-workers)"
+        )
+        if self._short_since == math.inf:
+            self._short_since = now
+            log.warning("%s; rounds wait up to %g s for a joiner (KVSTORE_JOIN_TIMEOUT)", shortage, timeout)
+        if now < self._short_since + timeout:
+            return ""
+        return f"{shortage}, and none joined within {timeout:g} s (KVSTORE_JOIN_TIMEOUT sets the limit)"
+
+
+def _round_of(slot: Slot) -> int:
+    if slot.report is None:
+        return 0
+    return slot.report.round

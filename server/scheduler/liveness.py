@@ -1,0 +1,47 @@
+"""Finds the members of a running job that are dead. Pure; `process.py` explains the test for one process."""
+
+from __future__ import annotations
+
+import math
+
+from kvstore.config import Config
+from kvstore.errors import PeerLostError
+from kvstore.runtime.member import silence_limit
+from kvstore.runtime.roster import SlotState
+from kvstore.server.scheduler.policy import Policy
+from kvstore.server.scheduler.roster import Slot
+
+
+class FailureDetector:
+    """Applies the limit on silence, and raises it when the scheduler itself seems to be cut off."""
+
+    def __init__(self, config: Config, policy: Policy) -> None:
+        self._config = config
+        self._policy = policy
+        self._cut_off_at = -math.inf
+
+    def find_dead(self, live: list[Slot], now: float) -> list[Slot]:
+        # When all fall silent together, the scheduler's own link is the likely cause. If rounds continue without the
+        # scheduler, it then waits as long as the others wait for it, and leaves them time to connect again afterwards.
+        half = self._config.dead_after / 2
+        if self._policy.replaces_workers and all(now - slot.last_seen > half for slot in live):
+            self._cut_off_at = now
+        if now - self._cut_off_at < half:
+            limit = self._policy.return_timeout
+        else:
+            limit = silence_limit(self._config)
+        return [slot for slot in live if slot.is_dead(now, limit)]
+
+    def removal_error(self, slot: Slot) -> PeerLostError:
+        """Return the error for a process that sends a message although its slot is lost or vacant."""
+        if slot.state is SlotState.VACANT:
+            return PeerLostError(f"worker {slot.rank} has left the job", role=str(slot.role), rank=slot.rank, age=0.0)
+        if slot.exit_code is None:
+            reason = (
+                f"it sent no heartbeat for {slot.silence:.1f} s and was unreachable "
+                f"(limit {self._config.dead_after:g} s, KVSTORE_DEAD_AFTER)"
+            )
+        else:
+            reason = f"its launcher saw it exit with code {slot.exit_code}"
+        text = f"this process was removed from the job: {slot.role} {slot.rank} was declared dead because {reason}"
+        return PeerLostError(text, role=str(slot.role), rank=slot.rank, age=slot.silence)

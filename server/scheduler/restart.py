@@ -1,0 +1,68 @@
+"""How a restarted scheduler of a job with servers rebuilds its roster. Pure.
+
+The scheduler keeps no file. Its successor knows no process, and says so to each one that sends a heartbeat. The process
+then registers again, with the job's id, its own slot and its copy of the roster. The first such registration shows that
+the job is running. A process that does not reconnect is lost, like any other silent process.
+"""
+
+from __future__ import annotations
+
+from kvstore.errors import PeerLostError
+from kvstore.network.messages import Register
+from kvstore.runtime.roster import SlotState
+from kvstore.server.scheduler.process import Process
+from kvstore.server.scheduler.roster import Event, Slot, SlotTable
+from kvstore.shared_types import Role
+
+
+def restore(table: SlotTable, now: float) -> None:
+    """Presume that every slot has a process that trains, until a reconnecting process knows better."""
+    for slot in table.slots():
+        table.apply(slot, Event.RESTORE, now)
+        slot.has_entered = slot.role is Role.WORKER
+
+
+def reconnect(table: SlotTable, process: Process, now: float) -> Slot:
+    """Give a process of this job the slot that it had under the last scheduler.
+
+    Raises:
+        PeerLostError: the process was lost or replaced meanwhile.
+    """
+    register = process.register
+    _learn_from(table, register, now)
+    slot = None
+    if register.rank is not None:
+        slot = table.of_role(register.role).get(register.rank)
+    if slot is None or slot.state is not SlotState.RECONNECTING or register.incarnation < slot.incarnation:
+        raise not_a_member(register)
+    table.occupy(slot, Event.RECONNECT, process, now)
+    slot.has_entered = register.trains
+    return slot
+
+
+def not_a_member(register: Register) -> PeerLostError:
+    text = f"{register.role} {register.rank} of job {register.job!r} was declared lost, or was replaced"
+    return PeerLostError(text, role=str(register.role), rank=register.rank or 0, age=0.0)
+
+
+def _learn_from(table: SlotTable, register: Register, now: float) -> None:
+    """Update the slots whose workers have not reconnected. Copies differ in age, so the highest incarnation wins."""
+    unconfirmed = {rank: slot for rank, slot in table.workers.items() if slot.process is None}
+    for gone in register.roster.gone:
+        slot = unconfirmed.get(gone.rank)
+        if gone.role is not Role.WORKER or slot is None or gone.incarnation < slot.incarnation:
+            continue
+        slot.incarnation = gone.incarnation
+        if gone.vacant and slot.is_live:
+            table.apply(slot, Event.VACATE, now)
+
+    live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
+    if register.role is Role.WORKER and register.rank is not None:
+        live[register.rank] = register.incarnation
+    for rank, incarnation in live.items():
+        slot = unconfirmed.get(rank)
+        if slot is None or incarnation <= slot.incarnation:
+            continue
+        slot.incarnation = incarnation
+        if slot.state is SlotState.VACANT:  # an older copy had missed this joiner
+            table.apply(slot, Event.RESTORE, now)

@@ -1,0 +1,84 @@
+"""Walks the roster's table of transitions."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from kvstore.network.messages import Gone, Register
+from kvstore.network.report import Report
+from kvstore.runtime.roster import RosterCopy, SlotState
+from kvstore.server.scheduler.process import Process
+from kvstore.server.scheduler.roster import TRANSITIONS, Event, SlotTable, TransitionError
+from kvstore.shared_types import Role
+
+# The events that lead a new slot to each state.
+PATHS = {
+    "vacant": [],
+    "active": [Event.ADMIT],
+    "reconnecting": [Event.RESTORE],
+    "left": [Event.ADMIT, Event.LEAVE],
+    "lost": [Event.ADMIT, Event.LOSE],
+}
+ALLOWED = {
+    "vacant": {"ADMIT": "active", "REPLACE": "active", "RETURN": "active", "RESTORE": "reconnecting"},
+    "active": {"LEAVE": "left", "LOSE": "lost", "VACATE": "vacant", "RETURN": "active"},
+    "reconnecting": {"RECONNECT": "active", "RETURN": "active", "LEAVE": "left", "LOSE": "lost", "VACATE": "vacant"},
+    "left": {"VACATE": "vacant"},
+    "lost": {"REPLACE": "active", "RETURN": "active"},
+}
+
+
+def table_in(state: str) -> SlotTable:
+    table = SlotTable.vacant(1, 0)
+    for event in PATHS[state]:
+        table.apply(table.workers[0], event, 0.0)
+    assert table.workers[0].state == state
+    return table
+
+
+def process(node: str, rank: int | None, now: float) -> Process:
+    register = Register(role=Role.WORKER, rank=rank, host=node, num_workers=1, num_servers=1, chunk_elements=64)
+    return Process(node, register, now)
+
+
+@pytest.mark.parametrize(("state", "event"), list(product(PATHS, Event)))
+def test_every_event_in_every_state(state: str, event: Event) -> None:
+    table = table_in(state)
+    slot = table.workers[0]
+    if event.name in ALLOWED[state]:
+        table.apply(slot, event, 1.0)
+        assert (slot.state, slot.changed_at) == (ALLOWED[state][event.name], 1.0)
+    else:
+        with pytest.raises(TransitionError, match=f"worker 0 is {state}, and cannot take the event {event.name}"):
+            table.apply(slot, event, 1.0)
+        assert (slot.state, slot.changed_at) == (state, 0.0)
+
+
+def test_the_walk_covers_the_table() -> None:
+    assert {state for state, _ in TRANSITIONS} == set(TRANSITIONS.values()) == set(map(SlotState, PATHS))
+
+
+@pytest.mark.parametrize("state", PATHS)
+def test_the_status_and_other_processes_see_the_same_state(state: str) -> None:
+    table, copy = table_in(state), RosterCopy()
+    for gone in table.gone():
+        copy.note_gone(gone)
+    assert table.workers[0].status(0.0).state == copy.worker(0).state == state.replace("reconnecting", "active")
+
+
+def test_a_replacement_inherits_nothing_but_the_rank() -> None:
+    table = SlotTable.vacant(1, 0)
+    slot = table.workers[0]
+    table.occupy(slot, Event.ADMIT, process("first", 0, 0.0), 0.0)
+    slot.has_entered, slot.report, slot.exit_code, slot.replaced, slot.failed = True, Report(round=3), 1, True, True
+    table.apply(slot, Event.LOSE, 2.0)
+    assert table.gone() == [Gone(Role.WORKER, 0, lost=True, age=2.0, exit_code=1, replaced=True)]
+
+    table.occupy(slot, Event.REPLACE, process("second", 0, 3.0), 3.0)
+    assert (table.of_node("first"), table.of_node("second")) == (None, slot)
+    status = slot.status(3.0)
+    assert (slot.has_entered, status.host, status.report, status.failed) == (False, "second", None, False)
+    table.apply(slot, Event.LEAVE, 4.0)
+    assert table.gone() == [Gone(Role.WORKER, 0, lost=False, incarnation=1)]
