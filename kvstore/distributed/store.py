@@ -35,8 +35,8 @@ from kvstore.distributed.startup.broadcast import Comparer, Comparison
 from kvstore.distributed.startup.catch_up import DistParticipation
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
+from kvstore.group.fingerprints import FirstPushes
 from kvstore.group.group import Group
-from kvstore.group.identical_batches import FirstPushes
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.piggyback import is_piggyback_key

@@ -36,7 +36,7 @@ from kvstore.errors import (
 from kvstore.gossip.model import LARGEST, Call, Change, Values
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.worker import GossipWorker
-from kvstore.group.identical_batches import FirstPushes
+from kvstore.group.fingerprints import FirstPushes
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint
 from kvstore.network.messages.gossip import ModelEntry
 from kvstore.network.report import Report

@@ -14,15 +14,8 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel
 from kvstore.bindings.torch.ddp.plan import Entry, Gradient
 from kvstore.compression.codec import Params
 from kvstore.compression.registry import params_to_strings
-from kvstore.group.identical_batches import (
-    BLOCKS,
-    Fingerprints,
-    as_fingerprint,
-    block_sums,
-    identical_batches_warning,
-    may_be_identical,
-    push_name,
-)
+from kvstore.group.fingerprints import BLOCKS, as_fingerprint, block_sums
+from kvstore.group.identical_batches import Fingerprints, identical_batches_warning, may_be_identical, push_name
 from torch import Tensor
 
 log = logging.getLogger("kvstore")

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from kvstore.compression.copies import LazyDifference
-from kvstore.group.identical_batches import ATTEMPTS, KEYS, FirstPushes, identical_batches_warning
+from kvstore.group.fingerprints import ATTEMPTS, KEYS, FirstPushes
+from kvstore.group.identical_batches import identical_batches_warning
 from kvstore.values.dtypes import DTYPES
 from tests.simulator.pretend_support import skip_without_pretend_device
 
@@ -87,7 +88,7 @@ def test_fingerprints_of_different_lengths_do_not_match():
 
 ON_DEVICE = """
 import torch
-from kvstore.group.identical_batches import FirstPushes
+from kvstore.group.fingerprints import FirstPushes
 from tests.simulator import pretend
 
 device, found = pretend.install(), []

@@ -1,0 +1,133 @@
+"""Takes the fingerprints of pushes that `identical_batches` compares. The scheduler needs none of this, nor NumPy."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from kvstore.compression.copies import LazyDifference
+from kvstore.group.identical_batches import Fingerprints, names_by_key, push_name
+from kvstore.shared_types import Key
+from kvstore.values.arrays import current, describe, host_view
+from kvstore.values.dtypes import NDArray, is_float
+
+BLOCKS = 32
+DISTINCT = 8
+"""A fingerprint needs so many different sums that are not integers. Zeros, constants and counters may well be equal."""
+KEYS = 16
+ELEMENTS = 1 << 24
+"""A store takes fingerprints of its first `KEYS` keys, or of fewer once they have `ELEMENTS` elements in all."""
+ATTEMPTS = 3
+"""How many pairs of rounds a store tries while it finds no fingerprints, as with the zeros of a warm-up."""
+
+
+@np.errstate(all="ignore")
+def block_sums(flat: Any, library: Any) -> Any:
+    """Return the sums of the blocks of a flat array that is not empty. They are on its device, which is not waited for.
+
+    `library` is the array's module, such as `torch`.
+    """
+    elements = math.prod(flat.shape)
+    length = math.ceil(elements / BLOCKS)
+    with current(flat):
+        sums = [flat[start : start + length].sum(dtype=library.float32) for start in range(0, elements, length)]
+        return library.stack(sums)
+
+
+def as_fingerprint(sums: NDArray) -> list[float] | None:
+    """Return the result of `block_sums` as a list, or None if equal sums would prove nothing."""
+    fractional = sums[sums != np.round(sums)]
+    if not np.isfinite(sums).all() or len(np.unique(fractional)) < DISTINCT:
+        return None
+    fingerprint: list[float] = sums.tolist()
+    return fingerprint
+
+
+class FirstPushes:
+    """Takes fingerprints of two pushes of a store's first keys, and calls `publish` with them at most once.
+
+    The sums of device arrays stay on the device until all are taken, so the host waits for it only once.
+    """
+
+    def __init__(self, publish: Callable[[Fingerprints], None]) -> None:
+        self._publish = publish
+        self._attempts = ATTEMPTS
+        self._sums: dict[Key, dict[int, Any]] = {}
+        """The block sums of this attempt, by key and round."""
+        self._elements = 0
+        self._device: Any = None
+
+    def stop(self) -> None:
+        """Publish nothing, because this worker is meant to push the same values as another."""
+        self._attempts = 0
+        self._sums = {}
+
+    def observe(self, pushes: Iterable[tuple[Key, int, Any]]) -> None:
+        """Take the key, the round and the flat array of each push of a call. The array is not kept."""
+        if not self._attempts:
+            return
+        for key, round, flat in pushes:
+            if len(self._sums.get(key, ())) == 2:  # another key is pushed less often, and is not waited for
+                self._finish()
+            if not self._attempts:
+                return
+            is_full = len(self._sums) == KEYS or self._elements >= ELEMENTS
+            if is_full and key not in self._sums:
+                continue
+            self._add(key, round, flat)
+            if self._sums and all(len(by_round) == 2 for by_round in self._sums.values()):
+                self._finish()
+
+    def _add(self, key: Key, round: int, flat: Any) -> None:
+        """Leave out tiny arrays, integers, and arrays on a second device."""
+        elements = math.prod(flat.shape)
+        if elements < DISTINCT:
+            return
+        library: Any = np
+        if not isinstance(flat, LazyDifference):
+            template = describe(flat, key)
+            if not is_float(template.dtype):
+                return
+            if not isinstance(flat, np.ndarray):
+                if self._device not in (None, (template.kind, template.device)):
+                    return
+                self._device = (template.kind, template.device)
+                library = sys.modules[template.kind]
+        if key not in self._sums:
+            self._sums[key] = {}
+            self._elements += elements
+        self._sums[key][round] = block_sums(flat, library)
+
+    def _finish(self) -> None:
+        sums: dict[str, Any] = {}
+        for key, by_round in self._sums.items():
+            sums |= {push_name(key, round): array for round, array in by_round.items()}
+        self._sums, self._elements = {}, 0
+        on_device = {name: array for name, array in sums.items() if not isinstance(array, np.ndarray)}
+        if on_device:
+            sums |= self._to_host(on_device)
+
+        found: Fingerprints = {}
+        for name, array in sums.items():
+            fingerprint = as_fingerprint(array)
+            if fingerprint is not None:
+                found[name] = fingerprint
+        if any(len(names) == 2 for names in names_by_key(found)):
+            self._attempts = 0
+            self._publish(found)
+        elif on_device:
+            self._attempts = 0  # another attempt would wait for the device again
+        else:
+            self._attempts -= 1
+
+    def _to_host(self, arrays: Mapping[str, Any]) -> dict[str, NDArray]:
+        first = next(iter(arrays))
+        library = sys.modules[self._device[0]]
+        with current(arrays[first]):
+            joined = host_view(library.concatenate(list(arrays.values())), first)
+        ends = np.cumsum([array.shape[0] for array in arrays.values()])
+        return dict(zip(arrays, np.split(joined, ends[:-1]), strict=True))
