@@ -244,13 +244,13 @@ class Calls:
     @contextlib.contextmanager
     def showing(self, what: str, size: int) -> Iterator[None]:
         """Show the progress of the block's pulls and requests, whose sizes add up to `size`, if they take long."""
-        machine = self._thread.machine
-        before = machine.session.covered if machine.session else 0
-        machine.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
+        worker = self._thread.machine
+        before = worker.session.covered if worker.session else 0
+        worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
         try:
             yield
         finally:
-            machine.announced = None
+            worker.announced = None
 
     def run(self, what: str, requests: Sequence[Request], longer: float = 0.0) -> list[Answer]:
         """Send requests and return their answers. Waits `longer` seconds more than usual if need be.

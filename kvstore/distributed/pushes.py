@@ -5,6 +5,7 @@ The push of a row-sparse key is in `rows/parts.py`. `prepare.py` chooses the kin
 
 from __future__ import annotations
 
+import itertools
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
@@ -156,7 +157,7 @@ def push_parts(
     batch: list[Part] = []
     batch_bytes = 0
     try:
-        for push, destination in zip(pushes, destinations or [None] * len(pushes), strict=True):
+        for push, destination in itertools.zip_longest(pushes, destinations or ()):
             push.key.counters.pushes += 1
             for parts, size in push.produce(destination, priority, trace):
                 batch += parts

@@ -1,4 +1,4 @@
-"""A worker's part in one round of local steps, which servers leave out if it is faulty (`server/shard/screen`)."""
+"""A worker's part in one round of local steps, which servers leave out if it is faulty (`server/shard/quorum`)."""
 
 from __future__ import annotations
 

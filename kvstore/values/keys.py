@@ -288,7 +288,7 @@ class KeyTable(dict[Key, K]):
 def group_names(keys: Sequence[Key]) -> list[str]:
     """Return for each key the name of its group; there are at most `MOST_GROUPS` groups.
 
-    Keys that begin alike are a group, as those of one layer of a model do. Where that makes no small number of groups,
+    Keys with a common prefix are a group, like those of a layer of a model. Where that makes no small number of groups,
     as with numbers for names, groups are stretches of keys in the order given.
     """
     names = [str(key) for key in keys]

@@ -7,7 +7,7 @@ import math
 from kvstore.shared_types import Count, Entry
 
 MIN_WORKERS = 3
-"""With fewer workers, no majority can tell which one is faulty."""
+"""With fewer workers, no majority can decide which one is faulty."""
 
 
 class Magnitude(Entry, frozen=True):

@@ -26,7 +26,7 @@ class Participation:
     def announce(
         self, keys: Collection[Key], starting: Collection[Key], step: int, final: bool, deadline: float | None
     ) -> None:
-        """Tell the servers that this worker is at `step`, and is about to push `starting`, which are among `keys`.
+        """Notify the servers that this worker is at `step`, and is about to push `starting`, which are among `keys`.
 
         Their rounds complete without late workers after `deadline` seconds.
         """

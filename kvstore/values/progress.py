@@ -1,4 +1,4 @@
-"""What a script tells of its progress: numbers such as a loss, and where the training is."""
+"""What a script reports of its progress: numbers such as a loss, and where the training is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state of a key: one dictionary of named arrays, alike in local stores, on servers and in the file of `save`.
+"""The state of a key: one dictionary of named arrays, the same in local stores, on servers and in the file of `save`.
 
 | name               | array                                                                                    |
 |--------------------|------------------------------------------------------------------------------------------|

@@ -20,7 +20,7 @@ import numpy.typing as npt
 from kvstore.compression.codec import Codec, Context, Opened, Payload
 from kvstore.compression.codecs.none import NoneCodec
 from kvstore.errors import KVStoreError
-from kvstore.server.shard.screen import Screen
+from kvstore.server.shard.quorum import Attendance
 from kvstore.values.dtypes import accumulator
 
 Array: TypeAlias = npt.NDArray[Any]
@@ -42,30 +42,21 @@ class Encoded(NamedTuple):
     opened: Opened = None
 
 
-class Aggregate:
+class Aggregate(Attendance):
     """Pushes of one round. `add` checks a payload whole, so `finish` cannot fail for what it was given.
 
     Attributes:
-        ranks: the workers that have pushed.
-        refused: the workers whose push is void, and why; one of them makes the round void.
-        absent: the workers that are out, and not waited for.
-        missing_gradients: how many more pushes there are than gradients in them. 0 in a valid round.
         whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
-        screen: the magnitudes of the pushes, if they carry any.
-        total: what the round came to, once it is complete: a sum, or why it is void.
+        total: what the round came to, once it is complete: a sum, or why it is aborted.
     """
 
     def __init__(self, dtype: np.dtype[Any], new_array: NewArray = np.empty) -> None:
-        self.ranks: set[int] = set()
-        self.refused: dict[int, KVStoreError] = {}
-        self.absent: frozenset[int] = frozenset()
-        self.missing_gradients = 0
+        super().__init__()
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
-        self.screen: Screen | None = None
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
@@ -79,16 +70,6 @@ class Aggregate:
         """The first rank whose push is not in the sum."""
         self._sent_indices: dict[int, Array] = {}
         """Those of each push that counts for only some elements."""
-
-    @property
-    def settled(self) -> set[int]:
-        """The ranks whose push is here, or will not come."""
-        return self.ranks | self.refused.keys() | self.absent
-
-    @property
-    def error(self) -> KVStoreError | None:
-        """Why the round is void."""
-        return self.refused[min(self.refused)] if self.refused else None
 
     def add(self, push: Encoded) -> None:
         """Take the push of one rank.
@@ -167,7 +148,7 @@ class Aggregate:
         return self.finish(writable=False)
 
     def accumulate(self) -> bool:
-        """Add this round's increments; return whether it had any. Workers count them as sent even in a void round."""
+        """Add this round's increments; return whether it had any. Workers count them as sent even if it is aborted."""
         ranks = [rank for rank in sorted(self._held) if self._held[rank].codec.accumulates]
         if not ranks:
             return False

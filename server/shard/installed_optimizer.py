@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError
@@ -11,17 +11,45 @@ from kvstore.optimizer.spec import Optimizer, create_optimizer, spec_from_json, 
 from kvstore.optimizer.table import is_elementwise, no_own_optimizer
 from kvstore.server.shard.rows.chunk import RowChunk
 from kvstore.server.shard.stored import StoredKey
-from kvstore.server.shard.updates import Updates
 from kvstore.shared_types import Key
+
+
+class Optimizers:
+    """The optimizers in force: the store's `default`, and those that single row-sparse keys have as their `own`."""
+
+    def __init__(self) -> None:
+        self.default: Optimizer[Any] | None = None
+        self.own: dict[Key, Optimizer[Any]] = {}
+
+    def of(self, stored: StoredKey) -> Optimizer[Any] | None:
+        if stored.row_sparse and stored.key in self.own:
+            return self.own[stored.key]
+        return self.default
+
+    def install(self, optimizer: Optimizer[Any], keys: Iterable[StoredKey], key: Key | None = None) -> None:
+        """Use this optimizer from now on, as the store's or as that of one `key`. Its keys get fresh state."""
+        self.replace(optimizer, key)
+        for stored in keys:
+            if self.of(stored) is optimizer:
+                stored.state = None
+                for chunk in stored.chunks.values():
+                    chunk.reset_optimizer()
+
+    def replace(self, optimizer: Optimizer[Any], key: Key | None) -> None:
+        """`install`, but keep the state."""
+        if key is None:
+            self.default = optimizer
+        else:
+            self.own[key] = optimizer
 
 
 class InstalledOptimizer:
     """Installs optimizers. `current` is the installed specification as JSON, with the learning rate in force."""
 
-    def __init__(self, updates: Updates, key: Key | None = None) -> None:
+    def __init__(self, optimizers: Optimizers, key: Key | None = None) -> None:
         """With a `key`, it installs the optimizers of that row-sparse key alone."""
         self._key = key
-        self._updates = updates
+        self._optimizers = optimizers
         self._turns: list[tuple[str, KVStoreError | None]] = []  # each call of rank 0: its spec, and its error if any
         self.current: str | None = None
 
@@ -57,7 +85,7 @@ class InstalledOptimizer:
             self._install(spec, keys)
         except KVStoreError as error:
             if turn:
-                self._turns.append((spec, error))  # the other ranks' calls of this turn fail alike
+                self._turns.append((spec, error))  # the other ranks' calls of this turn fail in the same way
             raise
         if turn:
             self._turns.append((spec, None))
@@ -74,13 +102,13 @@ class InstalledOptimizer:
                 "sharded across servers: call set_optimizer before init",
                 key=spread[0],
             )
-        self._updates.install(optimizer, keys.values(), self._key)
+        self._optimizers.install(optimizer, keys.values(), self._key)
         self.current = spec
 
     def _is_too_spread(self, stored: StoredKey, optimizer: Optimizer[Any]) -> bool:
         if not stored.row_sparse:
             return optimizer.whole and not stored.on_one_server and stored.spread
-        applies = self._key is not None or stored.key not in self._updates.own_optimizers
+        applies = self._key is not None or stored.key not in self._optimizers.own
         spread = any(isinstance(chunk, RowChunk) and chunk.table.parts > 1 for chunk in stored.chunks.values())
         return applies and spread and not is_elementwise(type(optimizer))
 
@@ -95,5 +123,5 @@ class InstalledOptimizer:
         if self.current is None:
             raise ConfigError("set_learning_rate: no optimizer is set on the servers; call set_optimizer first")
         spec = with_learning_rate(spec_from_json(self.current), learning_rate, multipliers)
-        self._updates.replace_optimizer(create_optimizer(spec), self._key)
+        self._optimizers.replace(create_optimizer(spec), self._key)
         self.current = spec_to_json(spec)

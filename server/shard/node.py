@@ -30,7 +30,7 @@ from kvstore.network.security import why_refused
 from kvstore.network.shared import SharedTransport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop, failure_of
-from kvstore.runtime.member import Member, MemberState, MemberStateMachine, others_may_come
+from kvstore.runtime.member import Member, MemberState, MemberStateMachine
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.runtime.trace import Timer, Trace
@@ -64,17 +64,15 @@ class ServerStateMachine(MemberStateMachine):
         run: RunTasks = in_order,
     ) -> None:
         self.member = member
-        self.shard = Shard(config, new_array, timer, run)
+        self.shard = Shard(config, member.roster, new_array, timer, run)
         self._config = config
         self._mailbox = Mailbox()
         self._early: list[tuple[str, Message, Sequence[Frame]]] = []
-        """Messages of workers that heard of the start before this server, which needs the job's id to answer them."""
+        """Messages of workers that learned of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
         self._checkpoints = PartWriter(write, jobs_resumed(config.resume))
-        self._under_way: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
+        self._in_flight: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
-        self._workers: dict[int, str] = {}
-        """The addresses of the workers by rank, from their declarations."""
         if config.resume:
             _, self._checkpoints.user_state = resumed(config.resume)
         member.report = self._report
@@ -93,15 +91,9 @@ class ServerStateMachine(MemberStateMachine):
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
-        if isinstance(message, messages.Declare):
-            self.member.incarnation = max(
-                self.member.incarnation, message.incarnation
-            )  # kept to tell a restarted scheduler
-            if message.rank < self._config.num_workers:
-                self._workers[message.rank] = sender
         match message:
             case messages.AnnounceSnapshot():
-                passed_on = [Send(worker, message) for worker in self._workers.values() if worker != sender]
+                passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
                 return [self._mailbox.receive(sender, message, frames)]
@@ -112,11 +104,11 @@ class ServerStateMachine(MemberStateMachine):
                 work = self._take_checkpoint(message)
             case _:
                 return self.shard.receive(sender, message, frames, now)
-        self._under_way.append((sender, message, work))
+        self._in_flight.append((sender, message, work))
         return self._answer_done(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
-        """A worker's connection is down: it will ask again, or the scheduler will tell that it is lost."""
+        """A worker's connection is down: it will ask again, or the scheduler will report that it is lost."""
         return []
 
     def tick(self, now: float) -> list[Action]:
@@ -135,8 +127,8 @@ class ServerStateMachine(MemberStateMachine):
 
     def _answer_done(self, now: float) -> list[Action]:
         actions: list[Action] = []
-        done = [request for request in self._under_way if request[2].done()]
-        self._under_way = [request for request in self._under_way if request not in done]
+        done = [request for request in self._in_flight if request[2].done()]
+        self._in_flight = [request for request in self._in_flight if request not in done]
         for sender, message, work in done:
             error = work.exception()
             if isinstance(message, SetCompression) and error is not None:
@@ -156,15 +148,13 @@ class ServerStateMachine(MemberStateMachine):
         for event in self.member.take_events():
             match event:
                 case messages.Start() as start:
-                    self.shard.workers.min_workers = start.min_workers
+                    self.shard.quorum.min_workers = start.min_workers
                     actions += self._catch_up(now)
                 case Gone() as gone:
                     actions += self.shard.peer_gone(gone)
                 case KVStoreError() as error:
                     log.error("%s ends: %s", self.member.name, error)
-        workers = [gone for (role, _), gone in self.member.gone.items() if role == Role.WORKER]
-        awaited = self.member.min_workers > 0 and others_may_come(workers)
-        if len(workers) == self._config.num_workers and not awaited and self.member.state is MemberState.ACTIVE:
+        if self.member.roster.job_is_over and self.member.state is MemberState.ACTIVE:
             actions += self.member.leave(now)
         return actions
 
@@ -233,17 +223,17 @@ def run_server(
                 config, Role.SERVER, endpoint=endpoint, wanted_rank=config.server_id, pid=os.getpid(),
                 host=socket.gethostname(), scheduler=scheduler_endpoint(config),
             )  # fmt: skip
-            machine = ServerStateMachine(
+            server = ServerStateMachine(
                 config, member, transport.empty, compiler.submit, writer.submit, trace.step if trace else None,
                 in_parallel,
             )  # fmt: skip
-            loop = Loop.for_job(config, machine, transport)
-            loop.perform(machine.member.join(time.monotonic()))
+            loop = Loop.for_job(config, server, transport)
+            loop.perform(server.member.join(time.monotonic()))
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught))
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
-            if machine.member.error is not None:
+            if server.member.error is not None:
                 if member.rank is None and (refused := why_refused(member.scheduler, config)):
                     log.error("%s: %s", *refused)
                 return 1

@@ -8,7 +8,7 @@ made for all of them:
 
 What q leaves out is sent later. With an optimizer it is the distance to `chunk.master`, the optimizer's own value. Sums
 have no value but the one that workers hold, so the rest is kept as `chunk.unsent` and joins the next sum, however that
-travels: DoubleSqueeze (Tang et al. 2019, arXiv:1905.05957). A codec without `pull_feedback` keeps none.
+is encoded: DoubleSqueeze (Tang et al. 2019, arXiv:1905.05957). A codec without `pull_feedback` keeps none.
 
 An optimizer without `pull_feedback`, such as the outer optimizer of local steps, continues from `value` instead. Local
 steps start at `value`, so they correct its compression error, and the next pseudo-gradient contains that correction.
@@ -37,11 +37,11 @@ from kvstore.shared_types import Frame
 def follow(stored: StoredKey, policy: CompressionPolicy | None, flush: bool = True) -> None:
     """Choose by the compression in force what encodes a key's values for workers.
 
-    Where values travel raw from now on, workers get the optimizer's value; with `flush` also what encoded sums have
-    left out.
+    If values are sent uncompressed from now on, workers get the optimizer's value; with `flush` also what encoded sums
+    have left out.
     """
     before, stored.pull_codec = stored.pull_codec, None
-    if policy is not None and stored.sync:
+    if policy is not None and stored.sync and not stored.row_sparse:
         stored.pull_codec = policy.pull_codec_for(stored.key, stored.elements, stored.dtype)
     if before is not None and stored.pull_codec is None:
         for chunk in stored.chunks.values():
@@ -64,9 +64,9 @@ def value_for(chunk: StoredChunk, asked: ChunkEntry) -> tuple[ValueEntry, Frame]
     return ValueEntry(asked, chunk.version), chunk.value.view(np.uint8).data
 
 
-@np.errstate(all="ignore")  # what is not finite travels raw
+@np.errstate(all="ignore")  # non-finite values are sent uncompressed
 def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, feedback: bool = True) -> None:
-    """Give the chunk its next value. It travels raw if there is no codec, or if the codec cannot make it smaller.
+    """Give the chunk its next value. It is sent uncompressed if there is no codec that makes it smaller.
 
     `master` is the optimizer's value, or with `is_sum` the sum of a round, which replaces the value before.
     `feedback` is the optimizer's `pull_feedback`.

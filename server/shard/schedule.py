@@ -1,4 +1,4 @@
-"""What one server knows of the schedule of `LocalSteps`: where training is, and which rounds are overdue. Pure.
+"""What one server knows of the schedule of `LocalSteps`: where training is. Pure.
 
 Workers announce each position before they push its rounds. A worker that is behind enters at one of these positions
 (`kvstore/distributed/startup/catch_up`).
@@ -10,34 +10,31 @@ import itertools
 from collections import deque
 from collections.abc import Iterator, Mapping
 
-from kvstore.network.messages.participation import AnnouncePosition, Position
-from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
+from kvstore.network.messages.participation import Position
+from kvstore.server.shard.quorum import PendingRound
+from kvstore.server.shard.stored import JOINT, StoredKey
 from kvstore.shared_types import Key
 
 KEPT_POSITIONS = 64
-"""A server that holds no chunk of the keys cannot tell which positions are past."""
-PATIENCE = 2.0
+"""A server that holds no chunk of the keys cannot know which positions are past."""
+EXPECTED_WITHIN = 2.0
 """A round is no longer expected after this many of the usual intervals: the workers evaluate, or have finished."""
 
 
 class Schedule:
-    """`deadline` is the time for which a round stays open, None for no limit."""
+    """The announced positions that this server has not passed."""
 
     def __init__(self, stored: Mapping[Key, StoredKey]) -> None:
-        self.deadline: float | None = None
         self._stored = stored
         self._positions: deque[Position] = deque(maxlen=KEPT_POSITIONS)
         self._announced_at: deque[float] = deque(maxlen=3)
-        self._open_since: dict[tuple[Key, int, int], float] = {}
-        """By key, chunk and round."""
 
     @property
     def latest(self) -> Position | None:
         return self._positions[-1] if self._positions else None
 
-    def announce(self, message: AnnouncePosition, now: float) -> None:
-        position, latest = message.position, self.latest
-        self.deadline = message.deadline
+    def announce(self, position: Position, now: float) -> None:
+        latest = self.latest
         if latest is not None and position.order <= latest.order:
             return
         if latest is not None and position.number == latest.number:
@@ -58,20 +55,18 @@ class Schedule:
     def next_expected_in(self, now: float) -> float:
         """Return for how many more seconds it makes sense to wait for another round."""
         intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
-        return max(self._announced_at[-1] + PATIENCE * min(intervals) - now, 0.0) if intervals else 0.0
+        return max(self._announced_at[-1] + EXPECTED_WITHIN * min(intervals) - now, 0.0) if intervals else 0.0
 
-    def overdue(self, now: float) -> Iterator[tuple[StoredKey, StoredChunk]]:
-        """Yield the chunks whose next round is announced, and has been open for `deadline` seconds."""
-        if self.deadline is None or self.latest is None:
+    def pending_rounds(self) -> Iterator[PendingRound]:
+        """Yield each chunk's next round, if it is announced and open. Only these rounds have a deadline."""
+        if self.latest is None:
             return
-        before, self._open_since, announced = self._open_since, {}, self.latest.by_key()
+        announced = self.latest.by_key()
         for stored in self._keys():
             for chunk in stored.chunks.values():
-                if chunk.round < announced[stored.key] and (JOINT, chunk.round + 1) in chunk.open:
-                    place = stored.key, chunk.index, chunk.round + 1
-                    since = self._open_since[place] = before.get(place, now)
-                    if now - since >= self.deadline:
-                        yield stored, chunk
+                number = chunk.round + 1
+                if number <= announced[stored.key] and (JOINT, number) in chunk.open:
+                    yield PendingRound(stored.key, chunk.index, number, chunk.open[JOINT, number].settled)
 
     def _keys(self) -> list[StoredKey]:
         return [self._stored[key] for key in (self.latest.keys if self.latest else ()) if key in self._stored]

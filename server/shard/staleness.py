@@ -2,7 +2,7 @@
 
 The age of a push is the number of updates made since its worker's last pull. A push older than the key's bound T is
 dropped, or scaled by T / age, as `on_stale` says. Under `block` (stale synchronous parallel: Ho et al. 2013) all pushes
-count fully, but a worker's pull waits while it is over T pushes ahead of the slowest live one (`Updates.behind`).
+count fully, but a worker's pull waits while it is over T pushes ahead of the slowest one (`AsyncUpdates.behind`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
+from kvstore.server.shard.stored import StoredChunk, StoredKey
 from kvstore.shared_types import OnStale
 
 MOST = 1024
@@ -27,8 +27,6 @@ class Staleness:
 
     def factor(self, stored: StoredKey, chunks: Sequence[StoredChunk], rank: int) -> float:
         """Return what to multiply a push of `rank` by, 0 to drop it; `chunks` are those that are updated together."""
-        if rank == JOINT:  # a synchronous round is never stale
-            return 1.0
         old = max(chunk.step - chunk.seen.get(rank, chunk.base) for chunk in chunks)
         self._counts[min(max(old, 0), MOST)] += 1
         if stored.staleness < 0 or old <= stored.staleness or stored.on_stale == OnStale.BLOCK:

@@ -1,10 +1,11 @@
-"""What a server keeps of its keys: values, optimizer state, open rounds; and how an assignment makes a key. Pure."""
+"""What a server keeps of its keys: values, optimizer state, open rounds. Pure."""
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,42 +13,36 @@ import numpy as np
 
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.sent_share import SentShare
-from kvstore.errors import (
-    ArrayError,
-    ConfigError,
-    KeyExistsError,
-    KeyNotInitializedError,
-    KVStoreError,
-    MismatchError,
-    ProtocolError,
-)
-from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry, ValueEntry
+from kvstore.errors import KVStoreError
+from kvstore.network.messages import ChunkEntry, KeyEntry, PushEntry, ReadState, ValueEntry, WriteState
 from kvstore.network.wire import frame_bytes
-from kvstore.server.shard.aggregate import Aggregate, Array
+from kvstore.optimizer.spec import Optimizer
+from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
 from kvstore.server.shard.history import Difference, History
 from kvstore.shared_types import Frame, Key, Number, OnStale
-from kvstore.values.chunks import chunk_count, chunk_range
-from kvstore.values.digests import ZEROS, digest_of
 from kvstore.values.dtypes import accumulator, named_dtype
 from kvstore.values.rows import Rows
 
 JOINT = -1
 """Used in place of a rank for the rounds of a synchronous key, which belong to all workers together."""
+INTEGERS = "biu"
+"""Kinds of dtypes that are sent uncompressed. No optimizer updates them: such a key holds the sum of its last round."""
 
 
 @dataclass(eq=False)
-class StoredChunk:
-    """One chunk of a key.
+class StoredChunk(ABC):
+    """One chunk of a key: a `DenseChunk` or a `RowChunk`. The methods at the end are those in which they differ.
 
     `master` (flat, accumulator dtype) is what optimizers see, and `value` (flat, the key's dtype) what is pulled. They
-    are one array unless the key is half precision or an optimizer's values travel encoded (`publish`). Both may be on
+    are one array unless the key is half precision or an optimizer's values are compressed (`publish`). Both may be on
     their way to workers, so they are not written once read. `version` changes whenever the value does, and
     `difference` is how workers come from an earlier version to this one, where that is known. `unsent` is the residual
     of compressed pulls of sums; it is added to the next sum.
 
     Rounds belong to all workers together (JOINT), single pushes of an asynchronous key to their rank. `done` counts
-    those that were applied. By (rank or JOINT, number), `open` has those that are not applied yet, and `failures` tells
-    why some were void. `increments` has the sums of pushes of codecs that accumulate.
+    those that were applied. By (rank or JOINT, number), `open` has those that are not applied yet, and `failures` says
+    why some were aborted. `increments` has the sums of pushes of codecs that accumulate.
 
     `step` counts the updates that were made, or the sums where there is no optimizer. `seen` says how many there were
     when a rank last pulled, and `base` stands for ranks that have never pulled.
@@ -76,8 +71,7 @@ class StoredChunk:
     history: History = field(default_factory=History)
     unsent: Array | None = None
     after_round: Callable[[], None] | None = None
-    """Called after each round or push that was applied: a snapshot waits for one."""
-    _digest: tuple[int, str] = (0, "")  # a version, and the digest of its value
+    """Called after each round or push that was applied: a periodic checkpoint waits for one."""
     _decode: Callable[[], Array] | None = None  # makes the value, if `defer_value` has put that off
     _private: bool = False  # nobody else has seen `_value`, so it may be written
 
@@ -118,17 +112,8 @@ class StoredChunk:
         """Where its elements are in the flat key."""
         return slice(self.start, self.start + self.size)
 
-    def by_digest(self, asked: ChunkEntry) -> tuple[ValueEntry, Frame] | None:
-        """Return an answer without payload to a pull with a digest, if the worker has the value or it is zeros."""
-        if not asked.digest:
-            return None
-        if self._digest[0] != self.version:
-            self._digest = self.version, digest_of(self.value)
-        digest = self._digest[1]
-        return (ValueEntry(asked, self.version, digest=digest), b"") if digest in (asked.digest, ZEROS) else None
-
     def start_counting(self, step: int) -> None:
-        """Go on counting updates from `step`, as if no worker had pulled yet."""
+        """Continue counting updates from `step`, as if no worker had pulled yet."""
         self.step, self.base = step, step
         self.seen.clear()
 
@@ -150,6 +135,64 @@ class StoredChunk:
         """Replace the value by a whole encoded one. Workers get the payload, so it is decoded only if it is read."""
         self.set_value(np.empty(0, self.dtype), None, difference)
         self._decode = decode
+
+    def reset_optimizer(self) -> None:
+        self.state = None
+        self.start_counting(0)
+
+    def forget_worker(self, rank: int) -> None:
+        """Drop what is kept for the process that had this rank, so that it is not attributed to a replacement."""
+        self.history.forget(rank)
+
+    @abstractmethod
+    def new_round(self, new_array: NewArray) -> Aggregate:
+        """Return a round without pushes."""
+
+    @abstractmethod
+    def add_push(
+        self, stored: StoredKey, rounds: Mapping[StoredChunk, Aggregate], rank: int, entry: PushEntry, frame: Frame
+    ) -> None:
+        """Validate a push, and add it to the `rounds` of the chunks that it covers: this one, or all of the key.
+
+        Raises:
+            PayloadError, ProtocolError, UnknownNameError: nothing was added.
+        """
+
+    @abstractmethod
+    def store_sum(self, stored: StoredKey, total: Array) -> None:
+        """Make the sum of the next joint round the value."""
+
+    @abstractmethod
+    def optimize(
+        self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
+    ) -> None:
+        """Update `chunks`, which begin with this one, by the sum of the next round of `owner`, a rank or JOINT.
+
+        Raises what the rule raises; the value is then unchanged.
+        """
+
+    @abstractmethod
+    def drop_push(self, rank: int) -> None:
+        """Take note that the next asynchronous push of `rank` is too stale to be applied."""
+
+    @abstractmethod
+    def answer(
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+    ) -> list[tuple[ValueEntry, Frame]]:
+        """Return the answer to a pull, in one or more pieces. `ids` are the row numbers that came with it.
+
+        `pusher` is the rank whose push of the round the receiver still holds. Raises ProtocolError or PayloadError.
+        """
+
+    @abstractmethod
+    def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
+        """Return the answer to `ReadState`."""
+
+    @abstractmethod
+    def write_state(
+        self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
+    ) -> None:
+        """Restore the chunk. Raises CheckpointError before anything changes."""
 
 
 @dataclass(eq=False)
@@ -194,10 +237,6 @@ class StoredKey:
         """Whether all elements of the key lie here."""
         return sum(chunk.size for chunk in self.chunks.values()) == self.elements
 
-    def whose(self, rank: int) -> int:
-        """Return to whom a push of this rank belongs: JOINT for a synchronous key, whose rounds are everybody's."""
-        return JOINT if self.sync else rank
-
     @property
     def latest_round(self) -> int:
         """The latest round that a chunk here has seen; of an asynchronous key, pushes of the worker that has most."""
@@ -205,7 +244,7 @@ class StoredKey:
 
     @property
     def spread(self) -> bool:
-        """Whether the key has more than one chunk, here or elsewhere."""
+        """Whether the key has more than one chunk, on this server or on others."""
         return any(chunk.size < self.elements for chunk in self.chunks.values())
 
     def count_push(self, codec: Codec, payload: Payload, context: Context) -> None:
@@ -235,109 +274,18 @@ class StoredKey:
         }
 
 
-class Supplies:
-    """Chunks that workers have sent ahead of rank 0's assignment, which names them by digest."""
-
-    def __init__(self) -> None:
-        self._chunks: dict[Key, dict[int, Array]] = {}
-
-    def add(self, key: Key, chunk: int, frame: Frame) -> None:
-        self._chunks.setdefault(key, {})[chunk] = np.frombuffer(frame, np.uint8).copy()
-
-    def forget(self, key: Key) -> None:
-        self._chunks.pop(key, None)
-
-    def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
-        """Return the value that an assignment gives a chunk of so many elements.
-
-        Raises KeyNotInitializedError if it names a value that was not supplied.
-        """
-        dtype = named_dtype(entry.dtype, entry.key)
-        if not entry.digest:
-            return np.frombuffer(frame, np.uint8).copy().view(dtype)
-        if entry.digest == ZEROS:
-            return np.zeros(elements, dtype)
-        data = self._chunks.get(entry.key, {}).get(entry.chunk)
-        if data is None or data.size != elements * dtype.itemsize or digest_of(data) != entry.digest:
-            raise KeyNotInitializedError(f"chunk {entry.chunk} of key {entry.key!r} was not supplied", key=entry.key)
-        return data.view(dtype)
-
-
-MAX_ELEMENTS = 2**62
-
-
-def check_assignment(
-    entry: AssignEntry, frame: Frame, stored: StoredKey | None, chunk_elements: int, needs_whole: bool
-) -> None:
-    """Raise before anything changes if this chunk cannot be set. `needs_whole`: the optimizer needs whole keys.
-
-    Raises:
-        ProtocolError, ArrayError: shape, chunk and bytes do not fit each other. ConfigError: it should be whole.
-        KeyExistsError: an init of a key that has been overwritten since.
-    """
-    if entry.epoch < 1:
-        raise ProtocolError(
-            f"key {entry.key!r}: got epoch {entry.epoch}, but the first assignment must have epoch 1", key=entry.key
-        )
-    dtype = named_dtype(entry.dtype, entry.key)
-    elements = math.prod(entry.shape)
-    if elements > MAX_ELEMENTS:
-        raise ProtocolError(f"key {entry.key!r}: shape {entry.shape} has more than 2**62 elements", key=entry.key)
-    if entry.row_sparse:
-        if entry.digest != ZEROS or frame_bytes(frame):
-            raise ProtocolError(f"row-sparse key {entry.key!r} must be assigned zeros first", key=entry.key)
-    else:
-        _check_chunk(entry, frame, elements, dtype, chunk_elements, needs_whole)
-    if stored and entry.epoch == 1 and entry.chunk in stored.chunks and stored.chunks[entry.chunk].epoch > 1:
-        raise KeyExistsError(
-            f"key {entry.key!r} is already initialized; use broadcast to overwrite its value", key=entry.key
-        )
-
-
-def _check_chunk(
-    entry: AssignEntry, frame: Frame, elements: int, dtype: np.dtype[Any], chunk_elements: int, needs_whole: bool
-) -> None:
-    if not entry.chunk < chunk_count(elements, chunk_elements):
-        raise ProtocolError(f"key {entry.key!r} of shape {entry.shape} has no chunk {entry.chunk}", key=entry.key)
-    start, stop = chunk_range(entry.chunk, elements, chunk_elements)
-    size = memoryview(frame).nbytes
-    if entry.digest and not size:
-        size = (stop - start) * dtype.itemsize
-    if size != (stop - start) * dtype.itemsize:
-        raise ProtocolError(
-            f"chunk {entry.chunk} of key {entry.key!r} arrived with {size} bytes, but {stop - start} elements of "
-            f"{entry.dtype} require {(stop - start) * dtype.itemsize}", key=entry.key,
-        )  # fmt: skip
-    if needs_whole and not entry.on_one_server and size < elements * dtype.itemsize:
-        raise ConfigError(
-            f"key {entry.key!r}: the servers' optimizer requires whole arrays, but the key is split into chunks: call "
-            "set_optimizer on every rank before init",
-            key=entry.key,
-        )
-
-
-def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int) -> None:
-    """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
-    if (definition.shape, definition.dtype) != (entry.shape, entry.dtype):
-        raise ArrayError(
-            f"key {entry.key!r}: rank {rank} passed shape {entry.shape} and dtype {entry.dtype}, but rank 0 passed "
-            f"{definition.shape} and {definition.dtype}", key=entry.key, rank=rank,
-        )  # fmt: skip
-    if entry.row_sparse != definition.row_sparse:
-        mine, theirs = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
-        text = f"rank {rank} gave a {mine} value, rank 0 a {theirs} one: give the same storage type on all ranks"
-        raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
-    for name in ("sync", "average", "staleness", "on_stale"):
-        declared, defined = getattr(entry, name), getattr(definition, name)
-        if declared != defined:
-            text = f"rank {rank} created its store with {name}={declared}, rank 0 with {name}={defined}"
-            raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
-
-
 def new_key(entry: KeyEntry) -> StoredKey:
     """Return the key that an assignment creates or redefines, without any chunk yet."""
     return StoredKey(
-        key=entry.key, shape=entry.shape, dtype=named_dtype(entry.dtype, entry.key), elements=math.prod(entry.shape),
-        sync=entry.sync, average=entry.average, on_one_server=entry.on_one_server, staleness=entry.staleness,
-        on_stale=entry.on_stale, extrapolated=entry.extrapolated, row_sparse=entry.row_sparse,
-    )  # fmt: skip
+        key=entry.key,
+        shape=entry.shape,
+        dtype=named_dtype(entry.dtype, entry.key),
+        elements=math.prod(entry.shape),
+        sync=entry.sync,
+        average=entry.average,
+        on_one_server=entry.on_one_server,
+        staleness=entry.staleness,
+        on_stale=entry.on_stale,
+        extrapolated=entry.extrapolated,
+        row_sparse=entry.row_sparse,
+    )

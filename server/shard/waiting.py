@@ -1,4 +1,7 @@
-"""Requests that a server cannot answer yet, and their deadlines. Pure."""
+"""Requests that a server cannot answer yet, and their deadlines. Pure.
+
+A function that returns `OnTimeout | None` is one attempt at a request. None means that the request is answered.
+"""
 
 from __future__ import annotations
 
@@ -7,34 +10,36 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from kvstore.errors import KVStoreError, OperationTimeoutError
-from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
+from kvstore.network.messages import Ack, ChunkEntry, Failed, ReadState, ValueEntry, Values
 from kvstore.network.wire import batched
 from kvstore.runtime.state_machine import Action, Send
-from kvstore.shared_types import Failure, Frame
+from kvstore.shared_types import Failure, Frame, PatientRequest
 
-Lack: TypeAlias = Callable[[], KVStoreError]
+OnTimeout: TypeAlias = Callable[[], KVStoreError]
 """Makes the error for a request that times out, which says what it was waiting for."""
+_JOB = "job"
+"""The subject of the requests that do not wait for one chunk."""
 
 
 @dataclass(eq=False, slots=True)
 class Waiter:
-    """A request. `attempt` answers it and returns None, or returns a `Lack` if it must wait, or raises if it fails."""
+    """A request. `attempt` answers it and returns None, returns an `OnTimeout` if it must wait, or raises."""
 
     sender: str
     sequence: int
     deadline: float
-    attempt: Callable[[], Lack | None]
+    attempt: Callable[[], OnTimeout | None]
     entry: ChunkEntry | None = None
-    lack: Lack | None = None
+    on_timeout: OnTimeout | None = None
     timeout: float = 0.0
     """Seconds that it may wait after the latest progress of a transfer, or notice that a worker is busy."""
     extended: float = 0.0
     """Seconds by which these have moved its deadline."""
 
-    def timed_out(self, lack: KVStoreError) -> KVStoreError:
-        """Complete the text of a `Lack`."""
+    def timed_out(self, error: KVStoreError) -> KVStoreError:
+        """Complete the text of an `OnTimeout`."""
         total = f"; in all it waited {self.timeout + self.extended:.0f} s" if self.extended else ""
-        return OperationTimeoutError(f"{lack.text}{total} (KVSTORE_TIMEOUT sets the limit)", **lack.facts)
+        return OperationTimeoutError(f"{error.text}{total} (KVSTORE_TIMEOUT sets the limit)", **error.facts)
 
 
 class Waiting:
@@ -43,6 +48,20 @@ class Waiting:
     def __init__(self, out: Outbox) -> None:
         self._out = out
         self._by_subject: dict[object, dict[object, Waiter]] = {}
+        self.job_changed = False
+        """Set after a change that may end the wait of a request for the job."""
+
+    def serve_for_job(
+        self, sender: str, message: PatientRequest | ReadState, now: float, attempt: Callable[[], OnTimeout | None]
+    ) -> None:
+        """Answer a request now, or keep it until the job changes."""
+        self.serve(_JOB, Waiter(sender, message.sequence, now + message.timeout, attempt, timeout=message.timeout))
+
+    def retry_for_job(self) -> None:
+        """Retry such requests if the job has changed. One that is answered may change it again."""
+        while self.job_changed:
+            self.job_changed = False
+            self.retry(_JOB)
 
     def serve(self, subject: object, waiter: Waiter) -> None:
         """Answer a request now, or keep it."""
@@ -79,19 +98,21 @@ class Waiting:
     def expire(self, now: float) -> None:
         for subject, waiters in list(self._by_subject.items()):
             for same, waiter in list(waiters.items()):
-                if waiter.deadline <= now and waiter.lack is not None:
+                if waiter.deadline <= now and waiter.on_timeout is not None:
                     del waiters[same]
-                    self._out.failed(waiter.sender, waiter.sequence, waiter.timed_out(waiter.lack()), waiter.entry)
+                    self._out.failed(
+                        waiter.sender, waiter.sequence, waiter.timed_out(waiter.on_timeout()), waiter.entry
+                    )
             if not waiters:
                 del self._by_subject[subject]
 
     def _is_answered(self, waiter: Waiter) -> bool:
         try:
-            waiter.lack = waiter.attempt()
+            waiter.on_timeout = waiter.attempt()
         except KVStoreError as error:
             self._out.failed(waiter.sender, waiter.sequence, error, waiter.entry)
             return True
-        return waiter.lack is None
+        return waiter.on_timeout is None
 
 
 class Outbox:
@@ -116,7 +137,7 @@ class Outbox:
         self._actions.append(Send(to, Failed(failure=Failure.of(error), sequence=sequence, entries=entries)))
 
     def take(self) -> list[Action]:
-        """Return everything that was collected, and begin anew."""
+        """Return everything that was collected, and start empty."""
         actions = self._actions
         for to, entries, frames in batched(self._values, self._message_bytes):
             actions.append(Send(to, Values(entries=entries), frames))

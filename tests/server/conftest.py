@@ -46,6 +46,7 @@ from kvstore.network.messages import (
 from kvstore.network.wire import Wire
 from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.runtime.member import Member
+from kvstore.runtime.roster import RosterCopy
 from kvstore.runtime.state_machine import SCHEDULER, Send
 from kvstore.server.launch.plan import Plan
 from kvstore.server.scheduler.membership import Membership
@@ -323,7 +324,8 @@ class ShardHarness:
     """A shard of two workers, whose node ids are 'w0' and 'w1'; what it sends, as short lines."""
 
     def __init__(self) -> None:
-        self.shard = Shard(Config(num_workers=2, num_servers=1, chunk_elements=64, message_bytes=1024))
+        self.roster = RosterCopy()
+        self.shard = Shard(Config(num_workers=2, num_servers=1, chunk_elements=64, message_bytes=1024), self.roster)
         self.now = 100.0
         self.sequence = 0
         self.checked = True
@@ -379,7 +381,9 @@ class ShardHarness:
         return _sent(self.shard.tick(now))
 
     def gone(self, rank: int, lost: bool = True) -> list[str]:
-        return _sent(self.shard.peer_gone(Gone(Role.WORKER, rank, lost, 15.0)))
+        gone = Gone(Role.WORKER, rank, lost, 15.0)
+        self.roster.note_gone(gone)
+        return _sent(self.shard.peer_gone(gone))
 
 
 def _sent(actions: Sequence[Any]) -> list[str]:

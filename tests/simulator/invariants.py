@@ -19,7 +19,6 @@ from kvstore.server.scheduler.collective import Collective
 from kvstore.server.scheduler.membership import Membership
 from kvstore.server.shard.node import ServerStateMachine
 from kvstore.server.shard.shard import Shard
-from kvstore.server.shard.stored import StoredKey
 from kvstore.server.shard.updates import Updates
 from kvstore.shared_types import Role
 from kvstore.values.dtypes import accumulator
@@ -147,11 +146,12 @@ def _(machine: ServerStateMachine) -> None:
 
 @check.register
 def _(shard: Shard) -> None:
-    for stored in shard.stored.values():
-        check_key(stored, shard._updates)
+    for updates in shard._keys.updates.values():
+        check_key(updates)
 
 
-def check_key(stored: StoredKey, updates: Updates) -> None:
+def check_key(updates: Updates) -> None:
+    stored = updates.stored
     assert all(chunk.epoch <= stored.latest_epoch for chunk in stored.chunks.values())
     for index, chunk in stored.chunks.items():
         assert (chunk.key, chunk.index) == (stored.key, index)
@@ -159,6 +159,6 @@ def check_key(stored: StoredKey, updates: Updates) -> None:
         assert chunk.value.shape == chunk.master.shape, "a value that is not of its chunk"
         for whose, number in chunk.open:
             assert number > chunk.done[whose], "an applied round is open"
-            parts = updates._updated_with(stored, chunk)
-            ready = not any(updates._missing(stored, part, whose) for part in parts)
+            parts = updates._updated_with(chunk)
+            ready = all(updates._is_complete(part, whose) for part in parts)
             assert number > chunk.done[whose] + 1 or not ready, "a complete round is not applied"

@@ -115,7 +115,7 @@ class Lane:
     """The traffic between this worker and one server or the scheduler. Pushes and pulls have separate credits.
 
     A push is acknowledged on receipt, unless its worker is several rounds ahead of the others (`NEAR` in
-    `server/shard/shard.py`): then the credits hold that worker back, and no other.
+    `server/shard/push_pull.py`): then the credits hold that worker back, and no other.
     """
 
     def __init__(self, config: Config, address: str, rank: int, numbers: Iterator[int]) -> None:

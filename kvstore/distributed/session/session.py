@@ -20,7 +20,7 @@ other workers have pushed round 7, as long as they are not far behind. The ackno
 part is done.
 
 A pull. The worker then asks for both chunks as they are after round 7. These parts go into the same lanes, where pulls
-have credit of their own. The server answers once round 7 is complete (`server/shard/updates`). Its answer repeats what
+have credit of their own. The server answers once round 7 is complete (`server/shard/quorum`). Its answer repeats what
 was asked for; by that the session finds the part that waits, and copies the value to where the caller wants it. When
 the last chunk is there, the operation ends, and the caller's `Handle` has the result.
 

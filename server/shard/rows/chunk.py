@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from kvstore.errors import PayloadError, ProtocolError, ServerError
-from kvstore.network.messages import AssignEntry, PushEntry
-from kvstore.network.messages.rows import ROWS
+from kvstore.errors import CheckpointError, PayloadError, ProtocolError, ServerError
+from kvstore.network.messages import AssignEntry, ChunkEntry, PushEntry, ReadState, State, ValueEntry, WriteState
+from kvstore.network.messages.rows import OMITS_OWN, ROWS
 from kvstore.optimizer.spec import Optimizer
 from kvstore.optimizer.table import Selection, Table
-from kvstore.server.shard.aggregate import Aggregate, Array
-from kvstore.server.shard.stored import StoredChunk
+from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
+from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
 from kvstore.shared_types import Frame
 from kvstore.values.arrays import Template
-from kvstore.values.dtypes import accumulator, named_dtype
-from kvstore.values.rows import MOST_ROWS, Rows, rows_from_frame, summed, width_of
+from kvstore.values.dtypes import DType, NDArray, accumulator, as_bytes_view, named_dtype
+from kvstore.values.rows import (
+    MOST_ROWS,
+    Rows,
+    ids_from_frame,
+    rows_from_frame,
+    rows_per_frame,
+    rows_to_frame,
+    summed,
+    width_of,
+)
+from kvstore.values.state import OPTIMIZER, VALUE
 
 
 class RowRound(Aggregate):
@@ -84,31 +96,150 @@ class RowChunk(StoredChunk):
         value = np.broadcast_to(np.zeros((), template.dtype), master.shape)
         super().__init__(key, entry.chunk, entry.chunk, master, value, entry.epoch, sequence)
         self.chunk_elements = chunk_elements
+        self._frame_rows = rows_per_frame(template, chunk_elements)
         self.touched: dict[int, Selection] = {}
         """The rows of the last round, under JOINT, or of each rank's last asynchronous push."""
         self.summands: dict[tuple[int, int], Rows] = {}
         """The pushes of the last round, by its number and their rank, if no optimizer was applied to their sum."""
 
-    def apply(self, rule: Optimizer[Any] | None, total: Array, whose: int, factor: float) -> None:
-        """Apply the sum of the next round, scaled by `factor`. Raises what the rule raises; the value is unchanged."""
-        number = self.done[whose] + 1
-        open_round = self.open[whose, number]
+    def reset_optimizer(self) -> None:
+        super().reset_optimizer()
+        self.table.state = None
+
+    def forget_worker(self, rank: int) -> None:
+        super().forget_worker(rank)
+        for open_round in self.open.values():
+            assert isinstance(open_round, RowRound)
+            open_round.forget_pieces(rank)
+
+    def new_round(self, new_array: NewArray) -> Aggregate:
+        return RowRound(self.table)
+
+    def add_push(
+        self, stored: StoredKey, rounds: Mapping[StoredChunk, Aggregate], rank: int, entry: PushEntry, frame: Frame
+    ) -> None:
+        if entry.workers != 1:
+            raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
+        if entry.magnitude is not None:
+            raise ProtocolError(f"rank {rank} pushed a pseudo-gradient to {entry.key!r}, which is row-sparse")
+        open_round = rounds[self]
         assert isinstance(open_round, RowRound)
-        rows = Rows(open_round.ids, total)
-        self.touched[whose] = rows.ids
-        self.summands = {(number, rank): push for rank, push in open_round.pushes.items() if rule is None}
-        if factor == 0:
-            return
-        if factor != 1:
-            total *= total.dtype.type(factor)
-        if rule is None:
-            self.table.replace(rows)
-        else:
-            self.touched[whose] = self.table.update(rule, rows, self.step + 1, self.chunk_elements)
+        stored.count_rows(open_round.add_piece(rank, entry, frame), frame, entry.round)
+
+    def store_sum(self, stored: StoredKey, total: Array) -> None:
+        complete = self._next_round(JOINT)
+        self.touched[JOINT] = complete.ids
+        self.summands = {(self.round + 1, rank): push for rank, push in complete.pushes.items()}
+        self.table.replace(Rows(complete.ids, total))
         self.step += 1
         self.version += 1
 
-    def forget_pieces(self, rank: int) -> None:
-        for open_round in self.open.values():
-            if isinstance(open_round, RowRound):
-                open_round.forget_pieces(rank)
+    def optimize(
+        self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
+    ) -> None:
+        rows = Rows(self._next_round(owner).ids, total)
+        self.summands = {}
+        self.touched[owner] = rows.ids  # stays if the rule fails
+        self.touched[owner] = self.table.update(rule, rows, self.step + 1, self.chunk_elements)
+        self.step += 1
+        self.version += 1
+
+    def drop_push(self, rank: int) -> None:
+        self.touched[rank] = self._next_round(rank).ids  # its `pushpull` still returns these rows
+
+    def _next_round(self, owner: int) -> RowRound:
+        open_round = self.open[owner, self.done[owner] + 1]
+        assert isinstance(open_round, RowRound)
+        return open_round
+
+    def answer(
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+    ) -> list[tuple[ValueEntry, Frame]]:
+        query = asked.rows
+        if query is None:
+            raise ProtocolError(f"key {self.key!r} is row-sparse, but was pulled as a dense key", key=self.key)
+        if query.touched:
+            return list(self._touched_rows(asked, owner, pusher))
+        rows: Selection
+        if ids is None:
+            rows = self.row_range(query.start, query.count)
+        elif len(ids) > 4 * self._frame_rows:
+            text = f"a pull of key {self.key!r} asks for more than {self._frame_rows} rows at once"
+            raise ProtocolError(text, key=self.key)
+        else:
+            rows = ids_from_frame(ids, self.table.rows)
+        return [(ValueEntry(asked, self.version), as_bytes_view(self.table.read(rows)))]
+
+    def _touched_rows(self, asked: ChunkEntry, owner: int, pusher: int | None) -> Iterator[tuple[ValueEntry, Frame]]:
+        """Yield the rows that the last round has updated, except those that equal the receiver's own push."""
+        numbers = self.touched.get(owner, slice(0, 0))
+        if isinstance(numbers, slice):
+            numbers = np.arange(numbers.start, numbers.stop)
+        own = None
+        if pusher is not None:
+            own = self.summands.get((asked.round, pusher))
+        if own is not None:
+            numbers = np.delete(numbers, np.searchsorted(numbers, _unchanged(self.table, own)))
+        starts = range(0, max(numbers.size, 1), self._frame_rows)
+        for piece, start in enumerate(starts):
+            some = numbers[start : start + self._frame_rows]
+            meta: dict[str, Any] = {"piece": piece, "pieces": len(starts), OMITS_OWN: int(own is not None)}
+            yield ValueEntry(asked, self.version, ROWS, meta), rows_to_frame(Rows(some, self.table.read(some)))
+
+    def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
+        """Answer with only the names and dtypes of the arrays. `ReadRows` fetches their content."""
+        names = [name for name in self.table.arrays() if message.values or name.startswith(OPTIMIZER)]
+        state = State(
+            sequence=message.sequence,
+            key=message.key,
+            chunk=message.chunk,
+            step=self.step,
+            names=names,
+            dtypes=[self.dtype_of(name).name for name in names],
+            round=self.round,
+            optimizer=own_optimizer,
+        )
+        return Send(sender, state)
+
+    def write_state(
+        self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
+    ) -> None:
+        """Set the step, and create the optimizer's arrays if the message names them. `WriteRows` fills them."""
+        given = dict(zip(message.names, message.dtypes, strict=False))
+        state = {}
+        if given and optimizer is not None:
+            state = optimizer.create_state(self.master.size, self.master.dtype)
+        expected = {OPTIMIZER + name: array.dtype.name for name, array in state.items()}
+        if given != expected:
+            text = f"the optimizer state {given} does not match that of the key's optimizer, {expected}"
+            raise CheckpointError(f"key {message.key!r}: {text}", key=message.key)
+        self.table.state = state or None
+        self.start_counting(message.step or 0)
+        stored.earlier = message.earlier
+
+    def row_range(self, start: int, count: int, most: int = 0) -> slice:
+        """Return a range of at most `most` rows, by default those of one frame. Raises ProtocolError."""
+        most = most or self._frame_rows
+        rows = self.table.rows
+        if count > most or start + count > rows:
+            text = f"{count} rows from {start} on were requested; this part has {rows}, and serves {most} at once"
+            raise ProtocolError(f"key {self.key!r}: {text}", key=self.key)
+        return slice(start, start + count)
+
+    def dtype_of(self, name: str) -> DType:
+        """Return the dtype in which an array is sent. Raises ProtocolError."""
+        arrays = self.table.arrays()
+        if name not in arrays:
+            raise ProtocolError(f"key {self.key!r} has no array {name!r}, only {', '.join(arrays)}", key=self.key)
+        if name == VALUE:
+            return self.table.template.dtype
+        return np.dtype(arrays[name].dtype)
+
+
+def _unchanged(table: Table, pushed: Rows) -> NDArray:
+    """Return the numbers of the rows that have the same bits in the table as in this push."""
+    stored = table.read(pushed.ids)
+    bits = np.dtype(f"u{stored.itemsize}")
+    same = stored.view(bits) == pushed.values.astype(stored.dtype, copy=False).view(bits)
+    unchanged: NDArray = pushed.ids[same.all(axis=1)]
+    return unchanged

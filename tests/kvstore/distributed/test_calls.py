@@ -114,7 +114,7 @@ def test_flush_waits_for_asynchronous_pushes_but_leaves_their_errors_to_their_ha
         handle.wait(0)
 
 
-def test_errors_that_nobody_heard_of_are_logged_at_exit(calls: Calls, caplog: pytest.LogCaptureFixture) -> None:
+def test_errors_that_nobody_has_seen_are_logged_at_exit(calls: Calls, caplog: pytest.LogCaptureFixture) -> None:
     """The last pushes failed, and the program ended as if all had gone well."""
     for text in ("disk full", "refused"):
         operation = calls.begin(f"push of {text}", 1)

@@ -249,9 +249,9 @@ def test_a_lent_copy_changes_only_by_pulls_into_it(copy: HeldCopy) -> None:
     copy.fill(value(6, "eden", base=5, **meta), payload, lent.view(np.uint8))
     expected = FIRST + decoded()
     assert np.array_equal(lent, expected)
-    elsewhere = copy.take(value(7, "eden", base=6, **meta), payload)
+    other_target = copy.take(value(7, "eden", base=6, **meta), payload)
     assert np.array_equal(lent, expected)
-    assert np.array_equal(elsewhere.view(np.float32), expected + decoded())
+    assert np.array_equal(other_target.view(np.float32), expected + decoded())
     copy.fill(value(8, "eden", base=7, **meta), payload, lent.view(np.uint8))
     assert np.array_equal(lent, expected + decoded() + decoded())
 

@@ -10,8 +10,8 @@ ROOT = Path(__file__).resolve().parents[3]
 SETTING = re.compile(r"KVSTORE_\w*(TIMEOUT|DEAD_AFTER)|--timeout|`timeout`|process group's timeout")
 REPEATS_ANOTHER = re.compile(r"except OperationTimeoutError as error:\s+raise OperationTimeoutError\(f.\{error\}")
 TIME_LIMIT = re.compile(r"(within|after) \{[^}]*\} s|timed out|\bin time\b")
-COMPLETED_ELSEWHERE = "server/shard/shard.py"
-"""Its errors pass through `Waiter.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
+COMPLETED_BY_WAITER = tuple(f"server/shard/{name}.py" for name in ("shard", "push_pull", "assignments", "declarations"))
+"""Their errors pass through `Waiter.timed_out`; tests/server/clusters/test_busy_workers.py reads the result."""
 
 
 def timeout_errors():
@@ -29,6 +29,6 @@ def timeout_errors():
 
 
 def test_every_timeout_error_names_its_setting():
-    found = {place: code for place, code in timeout_errors() if not place.startswith(COMPLETED_ELSEWHERE)}
+    found = {place: code for place, code in timeout_errors() if not place.startswith(COMPLETED_BY_WAITER)}
     assert {"server/scheduler/collective.py:tick", "kvstore/launchers/attempt.py:attempt_name"} <= found.keys()
     assert [place for place, code in found.items() if not (SETTING.search(code) or REPEATS_ANOTHER.search(code))] == []

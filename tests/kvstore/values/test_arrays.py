@@ -321,7 +321,7 @@ def test_another_element_type_is_refused_with_the_conversion() -> None:
         check_match(Template((2,), np.dtype(np.float32)), np.zeros(2), "w", "push")
 
 
-def test_an_out_of_another_type_has_to_be_made_anew() -> None:
+def test_an_out_of_another_type_has_to_be_made_again() -> None:
     """A converted copy would be filled in its place."""
     with pytest.raises(ArrayError, match=r"allocate it with dtype float32$"):
         check_outs([("w", [np.zeros(2)])], {"w": Template((2,), np.dtype(np.float32))})

@@ -18,17 +18,16 @@ from kvstore.errors import (
 from kvstore.optimizer import spec as optimizers
 from kvstore.optimizer.rules import Sgd
 from kvstore.optimizer.spec import make_spec, spec_to_json
-from kvstore.server.shard.installed_optimizer import InstalledOptimizer
-from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.server.shard.updates import Updates
-from kvstore.server.shard.workers import Workers
+from kvstore.server.shard.dense import DenseChunk
+from kvstore.server.shard.installed_optimizer import InstalledOptimizer, Optimizers
+from kvstore.server.shard.stored import StoredKey
 
 SGD, ADAM = spec_to_json(make_spec("sgd", learning_rate=0.5)), spec_to_json(make_spec("adam"))
 
 
 @pytest.fixture
 def installed() -> InstalledOptimizer:
-    return InstalledOptimizer(Updates(Workers(2)))
+    return InstalledOptimizer(Optimizers())
 
 
 def test_rank_0_installs_and_the_others_are_compared(installed: InstalledOptimizer) -> None:
@@ -82,7 +81,7 @@ def test_rule_that_needs_whole_arrays_refuses_spread_keys(
     monkeypatch.setitem(optimizers.OPTIMIZERS, "whole", type("Whole", (Sgd,), {"whole": True}))
     stored = StoredKey("w", (100,), np.dtype(np.float32), 100, True, False, False)
     value: Any = np.zeros(64, np.float32)
-    stored.chunks[0] = StoredChunk("w", 0, 0, value, value)
+    stored.chunks[0] = DenseChunk("w", 0, 0, value, value)
     with pytest.raises(ConfigError, match=r"'whole' requires whole arrays, but key 'w' .* call set_optimizer before"):
         installed.offer(0, 1, spec_to_json(make_spec("whole")), {"w": stored})
     assert installed.current is None
@@ -93,11 +92,11 @@ def test_learning_rate_changes_what_is_in_force(installed: InstalledOptimizer) -
         installed.set_learning_rate(0.1, None)
     installed.offer(0, 1, SGD, {})
     installed.set_learning_rate(0.25, {"*.bias": 2.0})
-    rule = installed._updates.optimizer
+    rule = installed._optimizers.default
     assert rule is not None
     assert [rule.learning_rate(key, 1) for key in ("w", "a.bias")] == [0.25, 0.5]
     installed.set_learning_rate(None, {"w": 4.0})
-    assert [installed._updates.optimizer.learning_rate(key, 1) for key in ("w", "a.bias")] == [1.0, 0.25]  # type: ignore[union-attr]
+    assert [installed._optimizers.default.learning_rate(key, 1) for key in ("w", "a.bias")] == [1.0, 0.25]  # type: ignore[union-attr]
     with pytest.raises(ParameterError):
         installed.set_learning_rate(float("nan"), None)
     assert installed.offer(1, 1, SGD, {}), "others are compared with what was given, not with what is in force"

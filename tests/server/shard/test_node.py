@@ -1,4 +1,4 @@
-"""A server's machine: membership beside the shard, status for people, the end of the job, imported modules."""
+"""A server's state machine: membership beside the shard, status for people, the end of the job, imported modules."""
 
 from __future__ import annotations
 
@@ -34,27 +34,33 @@ from kvstore.server.shard.node import ServerStateMachine, import_modules
 MakeCluster = Callable[..., Any]
 
 
-def status(machine: ServerStateMachine, keys: bool = False) -> Status:
-    (action,) = machine.receive("tool", AskStatus(sequence=3, keys=keys), (), 0.0)
+def status(server: ServerStateMachine, keys: bool = False) -> Status:
+    (action,) = server.receive("tool", AskStatus(sequence=3, keys=keys), (), 0.0)
     assert isinstance(action, Send)
     assert isinstance(action.message, Status)
     assert (action.to, action.message.sequence) == ("tool", 3)
     return action.message
 
 
-def test_status_tells_totals_and_keys(make_cluster: MakeCluster) -> None:
+def test_status_reports_totals_and_keys(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=2, servers=1)
     cluster.init("w", np.zeros(100, np.float32))
     cluster.set_optimizer("test")
     for worker in cluster.workers:
         worker.push("w", np.ones(100, np.float32), type="2bit", threshold=1.0)
     cluster.pull_all("w")
-    machine = cluster.simulator.machine("server-0")
-    told = status(machine)
-    assert (told.role, told.rank, told.job, told.num_workers, told.num_servers) == ("server", 0, "job", 2, 1)
-    assert told.keys == []
+    server = cluster.simulator.machine("server-0")
+    reported = status(server)
+    assert (reported.role, reported.rank, reported.job, reported.num_workers, reported.num_servers) == (
+        "server",
+        0,
+        "job",
+        2,
+        1,
+    )
+    assert reported.keys == []
     received = 2 * (16 + 12)  # two chunks of 64 and 36 elements, 2 bits each, in whole words
-    assert told.totals == {
+    assert reported.totals == {
         "keys": 1,
         "elements": 100,
         "raw_bytes": 800,
@@ -66,10 +72,10 @@ def test_status_tells_totals_and_keys(make_cluster: MakeCluster) -> None:
         "dropped_pushes": 0,
         "scaled_pushes": 0,
     }
-    assert '"name":"test"' in str(told.optimizer)
-    told = status(machine, keys=True)
-    assert told.keys == ["w"]
-    assert told.per_key == {
+    assert '"name":"test"' in str(reported.optimizer)
+    reported = status(server, keys=True)
+    assert reported.keys == ["w"]
+    assert reported.per_key == {
         "chunks": [2], "elements": [100], "rounds": [1], "raw_bytes": [800], "received_bytes": [received],
         "sent_share": [1.0], "pulled_bytes": [800],
     }  # fmt: skip
@@ -83,28 +89,28 @@ def test_status_before_the_job_has_started(make_cluster: MakeCluster) -> None:
 
 def test_server_leaves_when_the_last_worker_has(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=2, servers=1)
-    machine = cluster.simulator.machine("server-0")
+    server = cluster.simulator.machine("server-0")
     cluster.workers[0].leave()
     cluster.simulator.run(3.0)
-    assert not machine.finished
+    assert not server.finished
     cluster.simulator.kill("worker-1")
-    cluster.run_until(lambda: machine.finished, 9.0, "the server's end")
-    assert machine.member.error is None
-    assert isinstance(machine.member._leave, Leave)
+    cluster.run_until(lambda: server.finished, 9.0, "the server's end")
+    assert server.member.error is None
+    assert isinstance(server.member._leave, Leave)
 
 
 def test_server_that_loses_the_scheduler_ends_with_the_error(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=1, servers=1)
-    machine = cluster.simulator.machine("server-0")
+    server = cluster.simulator.machine("server-0")
     cluster.simulator.kill(SCHEDULER)
-    cluster.run_until(lambda: machine.finished, 9.0, "the server's end")
-    assert (machine.member.error.role, machine.member.error.rank) == ("scheduler", 0)
+    cluster.run_until(lambda: server.finished, 9.0, "the server's end")
+    assert (server.member.error.role, server.member.error.rank) == ("scheduler", 0)
 
 
 def test_beats_go_on(make_cluster: MakeCluster) -> None:
-    machine = make_cluster(workers=1, servers=1).simulator.machine("server-0")
-    assert Send(SCHEDULER, Beat()) in machine.tick(5000.0)
-    assert machine.unreachable("worker-0", 5000.0) == []
+    server = make_cluster(workers=1, servers=1).simulator.machine("server-0")
+    assert Send(SCHEDULER, Beat()) in server.tick(5000.0)
+    assert server.unreachable("worker-0", 5000.0) == []
 
 
 def test_modules_are_imported_by_name() -> None:
@@ -113,7 +119,7 @@ def test_modules_are_imported_by_name() -> None:
         import_modules(["json", "no_such_module"])
 
 
-def test_a_worker_that_heard_of_the_start_first_is_answered_once_the_server_has(make_cluster: MakeCluster) -> None:
+def test_a_worker_that_learned_of_the_start_first_is_answered_once_the_server_has(make_cluster: MakeCluster) -> None:
     """An answer without the job's id is refused: what the worker had asked for came only with its repeat."""
     server = make_cluster(workers=1, servers=1).server(None)
     entry = AssignEntry("w", (2,), "float32", 1, True)
@@ -133,23 +139,23 @@ def test_everybody_is_served_while_kernels_compile(make_cluster: MakeCluster) ->
         compiling.append(Future())
         return compiling[-1]
 
-    machine = ServerStateMachine(cluster.config, cluster.server(0).member, compile_kernels=compile_kernels)
-    machine.receive(SCHEDULER, Start(job="job", rank=0, servers=["memory://server-0"]), (), 0.0)
+    server = ServerStateMachine(cluster.config, cluster.server(0).member, compile_kernels=compile_kernels)
+    server.receive(SCHEDULER, Start(job="job", rank=0, servers=["memory://server-0"]), (), 0.0)
     first, second = (policy_to_json(CompressionPolicy.parse({"type": "2bit", "threshold": size})) for size in (1, 2))
-    assert machine.receive("a", SetCompression(sequence=1, rank=0, params=first), (), 0.0) == []
-    assert machine.receive("a", SetCompression(sequence=2, rank=0, params=second), (), 0.0) == []
+    assert server.receive("a", SetCompression(sequence=1, rank=0, params=first), (), 0.0) == []
+    assert server.receive("a", SetCompression(sequence=2, rank=0, params=second), (), 0.0) == []
     optimizer = SetOptimizer(sequence=3, rank=0, turn=1, spec=spec_to_json(make_spec("sgd")), timeout=1.0)
-    assert machine.receive("a", optimizer, (), 0.0) == [Send("a", Ack(sequences=[3]))]
-    assert status(machine).compression is None
+    assert server.receive("a", optimizer, (), 0.0) == [Send("a", Ack(sequences=[3]))]
+    assert status(server).compression is None
 
-    assert not any(isinstance(action, Send) and action.to == "a" for action in machine.tick(1.0))
+    assert not any(isinstance(action, Send) and action.to == "a" for action in server.tick(1.0))
     compiling[0].set_result(None)
     compiling[1].set_exception(RuntimeError("no compiler"))
-    answers = [action for action in machine.tick(2.0) if isinstance(action, Send) and action.to == "a"]
+    answers = [action for action in server.tick(2.0) if isinstance(action, Send) and action.to == "a"]
     assert answers[0] == Send("a", Ack(sequences=[1]))
     assert isinstance(failed := answers[1].message, Failed)
     assert failed.sequence == 2 and "no compiler" in failed.failure.text
-    assert status(machine).compression == first
+    assert status(server).compression == first
 
 
 def test_a_server_that_is_ended_does_not_wait_for_a_silent_scheduler() -> None:

@@ -1,4 +1,4 @@
-"""One server's machine by its messages: rounds, waits, refusals, what it tells of the lost, and hostile messages."""
+"""A shard by its messages: rounds, waits, refusals, errors about lost workers, and invalid messages."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from kvstore.network.messages import (
     WriteState,
 )
 from kvstore.runtime.state_machine import Send
-from kvstore.server.shard.shard import NEAR
+from kvstore.server.shard.push_pull import NEAR
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
 from tests.server.shard.conftest import f
 

@@ -73,13 +73,15 @@ def write(*names: str, key: str = "w", dtype: str = "float32") -> WriteState:
     ],
 )
 def test_what_is_wrong_raises_and_changes_nothing(w: Any, message: Message, frames: list[Frame]) -> None:
-    told = {SetOptimizer: "failed 1: ProtocolError", ReadState: "failed 1: KeyNotInitializedError"}.get(type(message))
-    if told is None:
+    expected = {SetOptimizer: "failed 1: ProtocolError", ReadState: "failed 1: KeyNotInitializedError"}.get(
+        type(message)
+    )
+    if expected is None:
         with pytest.raises(KVStoreError):
             w.send(0, message, *frames)
     else:
         (line,) = w.send(0, message, *frames)
-        assert told in line
+        assert expected in line
     assert w.pull(0, "w", 0) == ["w0 w@0 [0.0, 0.0]"]
     assert w.stored_keys() == ["w"]
     assert w.shard.optimizer is None

@@ -8,16 +8,20 @@ import numpy as np
 import pytest
 
 from kvstore.network.messages import Gone
+from kvstore.runtime.roster import RosterCopy
+from kvstore.server.shard.dense import DenseChunk
+from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.staleness import MOST, Staleness
 from kvstore.server.shard.stored import JOINT, StoredChunk, StoredKey
-from kvstore.server.shard.updates import Updates
-from kvstore.server.shard.workers import Workers
 from kvstore.shared_types import OnStale, Role
+from tests.server.shard.conftest import f
 
 
 def stored(bound: int, policy: OnStale = OnStale.BLOCK, sync: bool = False) -> tuple[StoredKey, StoredChunk]:
     key = StoredKey("w", (4,), np.dtype(np.float32), 4, sync, False, False, bound, policy)
-    chunk = StoredChunk("w", 0, 0, np.zeros(4, np.float32), np.zeros(4, np.float32))
+    chunk = DenseChunk("w", 0, 0, np.zeros(4, np.float32), np.zeros(4, np.float32))
     key.chunks[0] = chunk
     return key, chunk
 
@@ -43,12 +47,15 @@ def test_the_oldest_chunk_counts_where_several_are_updated_together() -> None:
     assert Staleness().factor(key, [chunk, other], 0) == 0
 
 
-def test_joint_rounds_have_no_age() -> None:
-    key, chunk = stored(0, OnStale.DROP)
-    chunk.step = 10
-    staleness = Staleness()
-    assert staleness.factor(key, [chunk], JOINT) == 1
-    assert staleness.histogram() == []
+def test_joint_rounds_have_no_age(make_shard: Any) -> None:
+    harness = make_shard()
+    harness.assign("w", f(0), staleness=0, on_stale=OnStale.DROP)
+    harness.set_optimizer(0, "test")
+    for number in (1, 2, 3):
+        harness.push(0, "w", number, f(1))
+        harness.push(1, "w", number, f(1))
+    assert harness.pull(0, "w", 3) == ["w0 w@3 [6.0]"]
+    assert harness.shard.staleness.histogram() == []
 
 
 def test_counting_starts_where_updates_do() -> None:
@@ -76,8 +83,17 @@ def test_who_is_waited_for(change: dict[str, Any], expected: dict[int, int]) -> 
     chunk.done.update({0: 5, 1: 2, 3: 3})
     for name, value in change.items():
         setattr(key, name, value)
-    assert Updates(Workers(4)).behind(key, chunk, 0) == expected
-    gone = {rank: Gone(Role.WORKER, rank, True) for rank in (1, 2)}
-    workers = Workers(4)
-    workers.gone = gone
-    assert Updates(workers).behind(key, chunk, 0) == {}
+    roster = RosterCopy()
+    updates = KeyTable(Quorum(4, roster), Optimizers()).add(key)
+    chunk.done[JOINT] = 5
+    assert updates.can_answer(chunk, 0, 5) == (not expected)
+    if expected:
+        listed = ", ".join(f"rank {rank} has pushed {done} times" for rank, done in expected.items())
+        assert updates.waiting_text(chunk, 0, 5).startswith(f"rank 0 has pushed 5 times, {listed}, and the staleness")
+    for rank in (1, 2):
+        roster.note_gone(Gone(Role.WORKER, rank, True))
+    assert updates.can_answer(chunk, 0, 5)
+    roster.note_replacement(2, 1)
+    assert updates.can_answer(chunk, 0, 5), "a replacement is not waited for before it enters"
+    roster.note_replacement(2, 1, has_entered=True)
+    assert updates.can_answer(chunk, 0, 5) == (2 not in expected)

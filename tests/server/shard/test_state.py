@@ -11,7 +11,8 @@ from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.network.messages import ReadState, State, WriteState
 from kvstore.optimizer.spec import create_optimizer, make_spec
 from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
-from kvstore.server.shard.stored import StoredChunk, StoredKey
+from kvstore.server.shard.dense import DenseChunk
+from kvstore.server.shard.stored import StoredKey
 from kvstore.shared_types import Frame
 
 MOMENTUM = create_optimizer(make_spec("sgd", momentum=0.5))
@@ -23,7 +24,7 @@ def key(dtype: Any = np.float32, on_one_server: bool = False, sizes: tuple[int, 
     start = 0
     for index, size in enumerate(sizes):
         value = np.arange(start, start + size).astype(dtype)
-        stored.chunks[index] = StoredChunk("w", index, start, value.astype(np.float32, copy=False), value)
+        stored.chunks[index] = DenseChunk("w", index, start, value.astype(np.float32, copy=False), value)
         start += size
     return stored
 
@@ -68,7 +69,7 @@ def test_a_value_alone_leaves_the_state_as_it_is() -> None:
             write(stored, arrays, step=None)
 
 
-def test_half_precision_travels_with_its_master() -> None:
+def test_half_precision_is_sent_with_its_master() -> None:
     stored = key(np.float16)
     assert read(stored) == {"value": [0.0, 1.0], "master": [0.0, 1.0]}
     write(stored, {"value": np.ones(2, np.float16), "master": np.full(2, 1.0001, np.float32)})
@@ -77,14 +78,14 @@ def test_half_precision_travels_with_its_master() -> None:
     assert stored.chunks[0].master.tolist() == [2.0, 2.0]
 
 
-def test_what_approximates_its_master_travels_with_it() -> None:
+def test_what_approximates_its_master_is_sent_with_it() -> None:
     """Values whose pulls are compressed."""
     stored = key()
     write(stored, {"value": np.ones(2, np.float32), "master": np.full(2, 1.5, np.float32)})
     assert read(stored) == {"value": [1.0, 1.0], "master": [1.5, 1.5]}
 
 
-def test_what_sums_lack_travels_with_them() -> None:
+def test_what_sums_lack_is_sent_with_them() -> None:
     stored = key()
     write(stored, {"value": np.ones(2, np.float32), "unsent": np.full(2, 0.5, np.float32)})
     assert read(stored) == {"value": [1.0, 1.0], "unsent": [0.5, 0.5]}

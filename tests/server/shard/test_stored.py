@@ -12,14 +12,17 @@ from kvstore.compression.codec import Context, Payload
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ArrayError, ConfigError, KeyExistsError, MismatchError, ProtocolError
 from kvstore.network.messages import AssignEntry, ChunkEntry, KeyEntry
+from kvstore.server.shard.assignments import check_assignment
+from kvstore.server.shard.declarations import check_declaration
+from kvstore.server.shard.dense import DenseChunk
 from kvstore.server.shard.publish import value_for
-from kvstore.server.shard.stored import StoredChunk, StoredKey, check_assignment, check_declaration, new_key
+from kvstore.server.shard.stored import StoredChunk, StoredKey, new_key
 from kvstore.shared_types import OnStale
 
 
 def make_chunk(index: int = 0, size: int = 2, epoch: int = 1) -> StoredChunk:
     value = np.zeros(size, np.float32)
-    return StoredChunk("w", index, index * size, value, value, epoch)
+    return DenseChunk("w", index, index * size, value, value, epoch)
 
 
 def key() -> StoredKey:
@@ -40,7 +43,7 @@ def test_publishing_replaces_the_value() -> None:
 
 
 def test_half_precision_has_a_master_of_its_own() -> None:
-    chunk = StoredChunk("w", 0, 0, np.zeros(1, np.float32), np.zeros(1, np.float16))
+    chunk = DenseChunk("w", 0, 0, np.zeros(1, np.float32), np.zeros(1, np.float16))
     chunk.set_value(np.array([1 + 2.0**-20], np.float32))
     assert chunk.value.dtype == np.float16
     assert chunk.value.tolist() == [1.0]
@@ -86,13 +89,13 @@ def test_creating_a_key_does_not_look_at_all_its_chunks_for_each(
     """With another rank waiting for the key all the while."""
     asked = 0
 
-    class Counting(StoredChunk):
+    class Counting(DenseChunk):
         def __getattribute__(self, name: str) -> Any:
             nonlocal asked
             asked += name == "epoch"
             return super().__getattribute__(name)
 
-    monkeypatch.setattr("kvstore.server.shard.shard.StoredChunk", Counting)
+    monkeypatch.setattr("kvstore.server.shard.assignments.DenseChunk", Counting)
     shard, value = make_shard(), np.zeros(64 * 500, np.float32)
     shard.checked = False
     assert shard.declare(1, "w", value.shape) == []
@@ -139,7 +142,7 @@ def test_a_late_init_of_a_key_that_was_overwritten() -> None:
     key = new_key(entry())
     check_assignment(entry(), bytes(256), key, 64, False)
     value = np.zeros(64, np.float32)
-    key.chunks[0] = StoredChunk("w", 0, 0, value, value, epoch=2)
+    key.chunks[0] = DenseChunk("w", 0, 0, value, value, epoch=2)
     with pytest.raises(KeyExistsError, match="broadcast"):
         check_assignment(entry(), bytes(256), key, 64, False)
 
@@ -150,7 +153,7 @@ def test_a_key_keeps_its_bound_of_staleness() -> None:
 
 
 def test_a_value_that_was_handed_out_is_not_written():
-    chunk = StoredChunk("w", 0, 0, *[np.zeros(4, np.float32)] * 2)
+    chunk = DenseChunk("w", 0, 0, *[np.zeros(4, np.float32)] * 2)
     first = chunk.value_to_change()
     assert first is not chunk.master
     chunk.advance(chunk.master, first, None)

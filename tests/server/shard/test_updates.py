@@ -13,10 +13,14 @@ from kvstore.compression.codecs.sparse import Ef21, Ef21Params
 from kvstore.errors import ArrayError, PayloadError, ServerError
 from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer, OptimizerParams, create_optimizer, make_spec
-from kvstore.server.shard.stored import StoredChunk, StoredKey
-from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
-from kvstore.server.shard.workers import Workers
-from kvstore.shared_types import Role
+from kvstore.runtime.roster import RosterCopy
+from kvstore.server.shard.dense import DenseChunk
+from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.stored import StoredKey
+from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
+from kvstore.shared_types import Failure, Role
 from tests.simulator.invariants import check_key
 
 Array = np.ndarray[Any, Any]
@@ -47,10 +51,19 @@ class Recording(Optimizer[OptimizerParams]):
 
 
 class Harness:
-    """A key of some chunks and the updates of two workers."""
+    """A key of some chunks and the updates of its workers."""
 
-    def __init__(self, *chunks: int, sync: bool = True, dtype: Any = np.float32, **facts: Any) -> None:
-        self.updates = Updates(Workers(2))
+    def __init__(
+        self,
+        *chunks: int,
+        sync: bool = True,
+        dtype: Any = np.float32,
+        workers: int = 2,
+        new_array: Any = np.empty,
+        **facts: Any,
+    ) -> None:
+        self.roster = RosterCopy()
+        self.optimizers = Optimizers()
         self.dtype = np.dtype(dtype)
         fields = {"average": False, "on_one_server": False, **facts}
         self.stored = StoredKey("w", (sum(chunks),), self.dtype, sum(chunks), sync, **fields)
@@ -59,20 +72,25 @@ class Harness:
         for index, size in enumerate(chunks):
             value = np.zeros(size, self.dtype)
             master = value.astype(WIDE.get(self.dtype.name, self.dtype), copy=False)
-            self.stored.chunks[index] = StoredChunk("w", index, start, master, value, 1)
+            self.stored.chunks[index] = DenseChunk("w", index, start, master, value, 1)
             start += size
+        self.updates = KeyTable(Quorum(workers, self.roster), self.optimizers, new_array).add(self.stored)
 
     def install(self, name: str, **params: Any) -> None:
-        self.updates.install(create_optimizer(make_spec(name, **params)), [self.stored])
+        self.optimizers.install(create_optimizer(make_spec(name, **params)), [self.stored])
 
     def record(self) -> None:
-        self.updates.install(Recording(OptimizerParams(), make_spec("test")), [self.stored])
+        self.optimizers.install(Recording(OptimizerParams(), make_spec("test")), [self.stored])
 
     def push(self, rank: int, number: int, value: float, chunk: int = 0) -> None:
         stored_chunk = self.stored.chunks[chunk]
         data = np.full(stored_chunk.value.size, value, self.dtype).tobytes()
-        self.updates.push(self.stored, stored_chunk, rank, PushEntry("w", chunk, number, "none"), data)
-        check_key(self.stored, self.updates)
+        self.updates.push(stored_chunk, rank, PushEntry("w", chunk, number, "none"), data)
+        check_key(self.updates)
+
+    def refuse(self, rank: int, number: int, chunk: int = 0) -> None:
+        entry = PushEntry("w", chunk, number, "none", failure=Failure.of(ServerError("no")))
+        self.updates.push(self.stored.chunks[chunk], rank, entry, b"")
 
     def both(self, number: int, value: float, chunk: int = 0) -> None:
         self.push(0, number, value, chunk)
@@ -99,12 +117,11 @@ def test_a_sum_stays_where_it_was_made(codec: str, data: bytes) -> None:
         made.append(np.empty(size, dtype))
         return made[-1]
 
-    harness = Harness(20_000)
-    harness.updates = Updates(Workers(2), empty)
+    harness = Harness(20_000, new_array=empty)
     meta: dict[str, Any] = {"threshold": 1.0} if codec == "2bit" else {}
     chunk = harness.stored.chunks[0]
     for rank in range(2):
-        harness.updates.push(harness.stored, chunk, rank, PushEntry("w", 0, 1, codec, meta), data)
+        harness.updates.push(chunk, rank, PushEntry("w", 0, 1, codec, meta), data)
     assert len(made) == 1 and chunk.value is made[0]
     assert harness.values() == [[2.0] * 20_000]
 
@@ -127,8 +144,7 @@ def test_average(dtype: str, pushed: float, expected: float) -> None:
 
 
 def test_average_over_more_workers_than_the_type_can_count() -> None:
-    harness = Harness(1, dtype="int8", average=True)
-    harness.updates = Updates(Workers(300))
+    harness = Harness(1, dtype="int8", average=True, workers=300)
     for rank in range(300):
         harness.push(rank, 1, 1 if rank < 50 else 0)
     assert harness.values() == [[0]]
@@ -171,7 +187,7 @@ def test_integers_hold_sums_beside_an_optimizer_but_not_asynchronously(dtype: st
     [(6.5, "ZeroDivisionError: unlucky"), (7.0, "must return a new array of shape"), (7.5, "readers may still hold")],
 )
 @pytest.mark.parametrize("on_one_server", [True, False])
-def test_failing_optimizer_leaves_the_value_and_is_told(pushed: float, text: str, on_one_server: bool) -> None:
+def test_failing_optimizer_leaves_the_value_and_is_reported(pushed: float, text: str, on_one_server: bool) -> None:
     harness = Harness(2, 1, on_one_server=on_one_server)
     harness.record()
     for chunk in (0, 1):
@@ -186,7 +202,7 @@ def test_failing_optimizer_leaves_the_value_and_is_told(pushed: float, text: str
     assert harness.stored.chunks[0].step == 2, "a failed update is none"
 
 
-def test_new_optimizer_starts_afresh() -> None:
+def test_new_optimizer_starts_from_scratch() -> None:
     harness = Harness(2)
     harness.record()
     harness.both(1, 1.0)
@@ -236,7 +252,7 @@ def test_whole_key_names_who_is_missing_in_another_chunk() -> None:
     harness.record()
     harness.both(1, 1.0)
     harness.push(0, 1, 1.0, chunk=1)
-    assert harness.updates.missing(harness.stored, harness.stored.chunks[0]) == [1]
+    assert harness.updates.missing(harness.stored.chunks[0]) == [1]
 
 
 # --- asynchronous -----------------------------------------------------------------------------------------------------
@@ -276,7 +292,7 @@ def test_assignment_stands_for_the_pushes_before_it() -> None:
     harness.install("test")
     harness.push(0, 2, 1.0)
     harness.push(0, 4, 10.0)
-    harness.updates.skip(harness.stored, harness.stored.chunks[0], 0, 3)
+    harness.updates.restart_at(harness.stored.chunks[0], 3)
     assert harness.values() == [[10.0]]
     harness.push(0, 3, 5.0)
     harness.push(0, 5, 100.0)
@@ -291,16 +307,16 @@ def test_refusals_far_ahead_or_behind_are_ignored(sync: bool) -> None:
     harness = Harness(1, sync=sync)
     harness.install("test")
     harness.both(1, 1.0)
-    chunk, error = harness.stored.chunks[0], ServerError("no")
+    chunk = harness.stored.chunks[0]
     for rank, number in ((0, 0), (0, 1), (0, 2 + MAX_ROUNDS_AHEAD), (7, 2), (-1, 2)):
-        harness.updates.refuse(harness.stored, chunk, rank, number, error)
+        harness.refuse(rank, number)
     assert (chunk.open, chunk.failures) == ({}, {})
-    assert harness.updates.why_aborted(harness.stored, chunk, 0, 0, 9) is None
-    harness.updates.refuse(harness.stored, chunk, 0, 2, error)
+    assert harness.updates.why_aborted(chunk, 0, 0, 9) is None
+    harness.refuse(0, 2)
     harness.both(2, 1.0)
-    told = harness.updates.why_aborted(harness.stored, chunk, 0, 1, 2)
-    assert told is not None and (told.text, told.round) == ("no", 2)
-    assert harness.updates.why_aborted(harness.stored, chunk, 0, 2, 2) is None
+    error = harness.updates.why_aborted(chunk, 0, 1, 2)
+    assert error is not None and (error.text, error.round) == ("no", 2)
+    assert harness.updates.why_aborted(chunk, 0, 2, 2) is None
     assert harness.values() == [[2.0 if sync else 3.0]], "of an asynchronous key the other rank's push counts"
 
 
@@ -308,11 +324,11 @@ def test_refused_chunk_aborts_the_round_of_a_key_that_is_updated_whole() -> None
     harness = Harness(2, 1, on_one_server=True)
     harness.record()
     harness.both(1, 1.0)
-    harness.updates.refuse(harness.stored, harness.stored.chunks[1], 1, 1, ServerError("no"))
+    harness.refuse(1, 1, chunk=1)
     harness.push(0, 1, 1.0, chunk=1)
     assert harness.values() == [[0.0, 0.0], [0.0]]
     for chunk in (0, 1):
-        assert harness.updates.why_aborted(harness.stored, harness.stored.chunks[chunk], 0, 0, 1) is not None
+        assert harness.updates.why_aborted(harness.stored.chunks[chunk], 0, 0, 1) is not None
         harness.both(2, 1.0, chunk)
     assert harness.values() == [[2.0, 2.0], [2.0]]
 
@@ -324,15 +340,15 @@ def test_increments_of_an_aborted_round_stay_in_the_sum() -> None:
     def push(rank: int, number: int, value: float) -> None:
         payload, _ = Ef21(Ef21Params(ratio=1.0)).encode(np.full(2, value, np.float32), None, CONTEXT)
         entry = PushEntry("w", 0, number, "ef21", dict(payload.meta))
-        harness.updates.push(harness.stored, harness.stored.chunks[0], rank, entry, payload.data)
+        harness.updates.push(harness.stored.chunks[0], rank, entry, payload.data)
 
     push(0, 1, 1.0)
     push(1, 1, 10.0)
     push(0, 2, 2.0)
-    harness.updates.refuse(harness.stored, harness.stored.chunks[0], 1, 2, ServerError("no"))
+    harness.refuse(1, 2)
     assert harness.values() == [[11.0, 11.0]]
     for rank in (0, 1):
-        harness.updates.refuse(harness.stored, harness.stored.chunks[0], rank, 3, ServerError("no"))
+        harness.refuse(rank, 3)
     push(0, 4, 4.0)
     push(1, 4, 0.0)
     assert harness.values() == [[17.0, 17.0]]
@@ -341,7 +357,7 @@ def test_increments_of_an_aborted_round_stay_in_the_sum() -> None:
 def test_refused_push_is_not_counted() -> None:
     harness = Harness(2)
     with pytest.raises(PayloadError):
-        harness.updates.push(harness.stored, harness.stored.chunks[0], 0, PushEntry("w", 0, 1, "none"), b"123")
+        harness.updates.push(harness.stored.chunks[0], 0, PushEntry("w", 0, 1, "none"), b"123")
     assert (harness.stored.raw_bytes, harness.stored.received_bytes) == (0, 0)
     harness.push(0, 2, 1.0)
     assert (harness.stored.raw_bytes, harness.stored.received_bytes) == (8, 8)
@@ -361,9 +377,9 @@ def test_rounds_are_completed_without_a_lost_worker(on_one_server: bool, average
     harness.push(1, 1, 2.0)
     harness.push(0, 1, 4.0, chunk=1)
     harness.push(0, 3, 1.0)
-    harness.updates.workers.gone = {1: LOST}
-    harness.updates.complete_without_gone(harness.stored)
-    check_key(harness.stored, harness.updates)
+    harness.roster.note_gone(LOST)
+    harness.updates.apply_complete_rounds(excuse_absent=True)
+    check_key(harness.updates)
     assert harness.values() == [[3.0, 3.0] if average else [6.0, 6.0], [4.0]]
     assert [chunk.round for chunk in harness.stored.chunks.values()] == [1, 1], "not round 3: round 2 is missing"
     harness.push(1, 1, 9.0, chunk=1)
@@ -377,15 +393,14 @@ def test_a_rule_for_means_gets_that_of_the_workers_that_contributed() -> None:
         harness.push(0, 1, 4.0)
         harness.push(1, 1, 2.0)
         harness.push(0, 1, 4.0, chunk=1)
-        harness.updates.workers.gone = {1: LOST}
-        harness.updates.complete_without_gone(harness.stored)
+        harness.roster.note_gone(LOST)
+        harness.updates.apply_complete_rounds(excuse_absent=True)
         assert harness.values() == [[-3.0], [-4.0]]
 
 
 def test_rounds_that_lack_a_living_worker_stay_open() -> None:
-    harness = Harness(2)
-    harness.updates = Updates(Workers(3))
-    harness.updates.workers.gone = {2: LOST}
+    harness = Harness(2, workers=3)
+    harness.roster.note_gone(Gone(Role.WORKER, 2, True))
     harness.push(0, 1, 1.0)
-    harness.updates.complete_without_gone(harness.stored)
-    assert harness.updates.missing(harness.stored, harness.stored.chunks[0]) == [1, 2]
+    harness.updates.apply_complete_rounds(excuse_absent=True)
+    assert harness.updates.missing(harness.stored.chunks[0]) == [1, 2]

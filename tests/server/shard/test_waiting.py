@@ -7,7 +7,7 @@ from functools import partial
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.network.messages import Ack, ChunkEntry, Failed, ValueEntry, Values
 from kvstore.runtime.state_machine import Send
-from kvstore.server.shard.waiting import Lack, Outbox, Waiter, Waiting
+from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiter, Waiting
 from kvstore.shared_types import Failure
 
 ENTRY = ChunkEntry("w", 0, 1, 1)
@@ -21,7 +21,7 @@ class Harness:
         self.answered: list[str] = []
 
     def add(self, subject: str, name: str, sender: str = "a", sequence: int = 1, deadline: float = 10.0) -> None:
-        def attempt() -> Lack | None:
+        def attempt() -> OnTimeout | None:
             if name not in self.ready:
                 return lambda: OperationTimeoutError(name)
             self.answered.append(name)
@@ -105,7 +105,7 @@ def test_values_to_one_receiver_share_messages_up_to_the_limit() -> None:
     assert outbox.take() == []
 
 
-def test_error_travels_with_its_facts() -> None:
+def test_error_is_sent_with_its_facts() -> None:
     outbox = Outbox(100)
     outbox.failed("a", 7, OperationTimeoutError("late", key="w", rank=2), ENTRY)
     outbox.failed("b", 8, KVStoreError("whole"))

@@ -13,6 +13,7 @@ from kvstore.errors import ProtocolError
 from kvstore.network.messages import Assign
 from kvstore.network.messages.broadcast import Supply
 from kvstore.network.wire import frame_bytes
+from kvstore.server.shard.assignments import Assignments
 from kvstore.server.shard.shard import Shard
 
 SIZE = 4096  # four chunks
@@ -91,7 +92,7 @@ def test_rank_0_sends_what_a_supplier_has_not_delivered(make_job, monkeypatch):
     def refuse(*arguments):
         raise ProtocolError("no room")
 
-    monkeypatch.setattr(Shard, "_supply", refuse)
+    monkeypatch.setattr(Assignments, "supply", refuse)
     job = a_server_beside_each_worker(make_job)
     job.parallel(lambda store: store.broadcast("w", weights(0)))
     np.testing.assert_array_equal(job.stores[1].pull("w"), weights(0))

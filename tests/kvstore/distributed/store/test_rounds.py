@@ -91,9 +91,9 @@ def test_a_worker_that_only_pushes_learns_of_an_aborted_round_at_the_next_pull(m
     job.stores[0].push("w", good)
     for store in job.stores:
         store.push("w", good)
-    with pytest.raises(NonFiniteError) as told:
+    with pytest.raises(NonFiniteError) as caught:
         job.stores[0].pull("w")
-    assert (told.value.rank, told.value.round) == (1, 1)
+    assert (caught.value.rank, caught.value.round) == (1, 1)
     for store in job.stores:
         np.testing.assert_array_equal(store.pull("w"), np.full(100, 2.0))
 
@@ -209,9 +209,9 @@ def test_a_push_that_fails_leaves_its_keys_usable(
     ending.at = at
     with pytest.raises(MemoryError):
         job.stores[0].pushpull(["w", "v"], [ones, ones])
-    with pytest.raises(KVStoreError, match="rank 0 failed while pushing 2 keys") as told:
+    with pytest.raises(KVStoreError, match="rank 0 failed while pushing 2 keys") as caught:
         job.stores[1].pushpull(["w", "v"], [ones, ones])
-    assert (told.value.rank, told.value.round) == (0, 1)
+    assert (caught.value.rank, caught.value.round) == (0, 1)
     for values in job.parallel(lambda store: store.pushpull(["w", "v"], [ones, ones])):
         assert (values[0] == 2).all() and (values[1] == 2).all()
 
@@ -244,7 +244,7 @@ def test_a_failure_leaves_increments_and_their_sum_together(
 
 
 def test_an_interrupt_after_a_failure_does_no_harm(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It comes while the others are being told of the failure."""
+    """It comes while the others are being notified of the failure."""
     job = make_job(2)
     job.parallel(begin)
     ones = np.ones(100, np.float32)

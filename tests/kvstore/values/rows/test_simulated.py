@@ -86,12 +86,12 @@ def test_the_pieces_of_a_lost_workers_incomplete_push_do_not_count(replaced):
     first, second = cluster.workers
     cluster.wait([second.submit("a part of a push", parts_of_push(second, everywhere(100))[1:])])
     cluster.simulator.kill(second.name)
-    cluster.run_until(lambda: 1 in cluster.simulator.machine("server-0").shard.workers.gone)
+    cluster.run_until(lambda: cluster.simulator.machine("server-0").member.roster.worker(1).gone is not None)
     if replaced:
-        newcomer = cluster.newcomer("newcomer", 1)
-        cluster.run_until(lambda: cluster.session("newcomer") is not None)
-        declare(newcomer, incarnation=1, enters=True)
-        newcomer.submit("push", parts_of_push(newcomer, everywhere(2)))
+        replacement = cluster.newcomer("replacement", 1)
+        cluster.run_until(lambda: cluster.session("replacement") is not None)
+        declare(replacement, incarnation=1, enters=True)
+        replacement.submit("push", parts_of_push(replacement, everywhere(2)))
     touched = TouchedRows(first.keys["t"])
     cluster.wait([first.submit("pushpull", parts_of_push(first, everywhere(1), [touched]))])
     assert np.array_equal(touched.finish().values, np.full((200, 2), 3 if replaced else 1))
@@ -103,11 +103,11 @@ def test_a_replacement_gets_the_rows_that_its_predecessor_pushed_in_its_place():
     first, second = cluster.workers
     cluster.wait([second.submit("push", parts_of_push(second, rows({5: 100}, (200, 2))))])
     cluster.simulator.kill(second.name)
-    cluster.run_until(lambda: 1 in cluster.simulator.machine("server-0").shard.workers.gone)
-    newcomer = cluster.newcomer("newcomer", 1)
-    cluster.run_until(lambda: cluster.session("newcomer") is not None)
-    touched = TouchedRows(declare(newcomer, incarnation=1, enters=True))
-    pushpull = newcomer.submit("pushpull", parts_of_push(newcomer, rows({6: 2}, (200, 2)), [touched]))
+    cluster.run_until(lambda: cluster.simulator.machine("server-0").member.roster.worker(1).gone is not None)
+    replacement = cluster.newcomer("replacement", 1)
+    cluster.run_until(lambda: cluster.session("replacement") is not None)
+    touched = TouchedRows(declare(replacement, incarnation=1, enters=True))
+    pushpull = replacement.submit("pushpull", parts_of_push(replacement, rows({6: 2}, (200, 2)), [touched]))
     cluster.wait([pushpull, first.submit("push", parts_of_push(first, rows({7: 1}, (200, 2))))])
     assert column(touched.finish()) == {5: 100, 7: 1}
 

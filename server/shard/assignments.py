@@ -1,0 +1,206 @@
+"""Rank 0 *assigns* a key its value, in `init` and `broadcast`. The key's `epoch` counts these assignments. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from kvstore.config import Config
+from kvstore.errors import ConfigError, KeyExistsError, KeyNotInitializedError, OperationTimeoutError, ProtocolError
+from kvstore.network import messages
+from kvstore.network.messages import AssignEntry
+from kvstore.network.messages.broadcast import Supply
+from kvstore.network.wire import frame_bytes
+from kvstore.server.shard.aggregate import Array
+from kvstore.server.shard.dense import DenseChunk
+from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.rows.chunk import RowChunk
+from kvstore.server.shard.stored import StoredChunk, StoredKey, new_key
+from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
+from kvstore.shared_types import Frame, Key
+from kvstore.values.chunks import chunk_count, chunk_range
+from kvstore.values.digests import ZEROS, digest_of
+from kvstore.values.dtypes import accumulator, named_dtype
+
+MAX_ELEMENTS = 2**62
+
+
+class Assignments:
+    """Creates and overwrites chunks."""
+
+    def __init__(
+        self, config: Config, keys: KeyTable, optimizers: Optimizers, supplies: Supplies, waiting: Waiting, out: Outbox
+    ) -> None:
+        self._chunk_elements = config.chunk_elements
+        self._num_servers = max(1, config.num_servers)
+        self._keys = keys
+        self._optimizers = optimizers
+        self._supplies = supplies
+        self._waiting = waiting
+        self._out = out
+
+    def supply(self, sender: str, message: Supply, frames: Sequence[Frame]) -> None:
+        if len(frames) != len(message.entries):
+            raise ProtocolError(f"supply of {len(message.entries)} chunks arrived with {len(frames)} frames")
+        for entry, frame in zip(message.entries, frames, strict=True):
+            self._supplies.add(entry.key, entry.chunk, frame)
+        self._out.done(sender, message.sequence)
+
+    def assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame], now: float) -> None:
+        """Set the chunks once their earlier rounds are applied. An invalid message raises before anything changes."""
+        if message.rank != 0:
+            raise ProtocolError(f"assignment by rank {message.rank}: only rank 0 may assign values", rank=message.rank)
+        if len(frames) != len(message.entries):
+            raise ProtocolError(f"assignment of {len(message.entries)} chunks arrived with {len(frames)} frames")
+        optimizer = self._optimizers.default
+        needs_whole = optimizer is not None and optimizer.whole
+        for entry, frame in zip(message.entries, frames, strict=True):
+            check_assignment(entry, frame, self._keys.stored.get(entry.key), self._chunk_elements, needs_whole)
+        self._waiting.serve_for_job(sender, message, now, partial(self._try_assign, sender, message, frames))
+
+    def _try_assign(self, sender: str, message: messages.Assign, frames: Sequence[Frame]) -> OnTimeout | None:
+        pairs = zip(message.entries, frames, strict=True)
+        waiting = [entry.key for entry, frame in pairs if not self._assign_chunk(entry, frame, message.sequence)]
+        if waiting:
+            text = f"broadcast of key {waiting[0]!r}: earlier rounds did not complete"
+            return lambda: OperationTimeoutError(text, key=waiting[0])
+        self._out.done(sender, message.sequence)
+        return None
+
+    def _assign_chunk(self, entry: AssignEntry, frame: Frame, sequence: int) -> bool:
+        """Set a chunk, unless that is done. Return False if rounds before the assignment are still open."""
+        old = None
+        found = self._keys.get(entry.key, entry.chunk)
+        if found is not None:
+            updates, old = found
+            if (old.epoch, old.assigned) >= (entry.epoch, sequence):
+                return True  # a repeat; a later message of the same epoch is another attempt, after a failed one
+            # A chunk of a still older epoch is left over: in between the key had a shape with no such chunk here.
+            if old.epoch == entry.epoch - 1 and updates.rounds_until(old, entry.round) > 0:
+                error = updates.why_never(old)
+                if error is not None:
+                    raise error
+                return False
+        stored = self._keys.stored.get(entry.key)
+        if stored is not None and entry.epoch < stored.latest_epoch:
+            return True  # overtaken by a later assignment of the key
+        self._replace_chunk(entry, old, self._new_chunk(entry, frame, sequence))
+        self._waiting.retry((entry.key, entry.chunk))
+        self._waiting.job_changed = True
+        return True
+
+    def _new_chunk(self, entry: AssignEntry, frame: Frame, sequence: int) -> StoredChunk:
+        if entry.row_sparse:
+            return RowChunk(entry, sequence, self._num_servers, self._chunk_elements)
+        start, stop = chunk_range(entry.chunk, math.prod(entry.shape), self._chunk_elements)
+        value = self._supplies.value(entry, frame, stop - start)
+        master = value.astype(accumulator(value.dtype), copy=False)
+        return DenseChunk(entry.key, entry.chunk, start, master, value, entry.epoch, sequence)
+
+    def _replace_chunk(self, entry: AssignEntry, old: StoredChunk | None, fresh: StoredChunk) -> None:
+        before = self._keys.stored.get(entry.key)
+        reshaped = before is None or not _has_form(before, entry)
+        if reshaped:
+            self._keys.add(new_key(entry))
+        if before is not None and old is not None:
+            fresh.done = old.done
+            fresh.version = old.version + 1
+            # Other ranks may have pushed the next rounds already. Those pushes carry over if they still fit.
+            if old.size == fresh.size and not reshaped:
+                fresh.open = dict(old.open)
+            elif old.size == fresh.size and not (before.row_sparse or entry.row_sparse):
+                fresh.open = {place: pushes for place, pushes in old.open.items() if pushes.whole_key is None}
+        stored = self._keys.stored[entry.key]
+        stored.chunks[entry.chunk] = fresh
+        stored.latest_epoch = entry.epoch
+        stored.state = None
+        self._keys.updates[entry.key].restart_at(fresh, entry.round)
+
+
+def _has_form(stored: StoredKey, entry: AssignEntry) -> bool:
+    form = entry.shape, named_dtype(entry.dtype, entry.key), entry.on_one_server, entry.row_sparse
+    return (stored.shape, stored.dtype, stored.on_one_server, stored.row_sparse) == form
+
+
+class Supplies:
+    """Chunks that workers have sent ahead of rank 0's assignment, which names them by digest."""
+
+    def __init__(self) -> None:
+        self._chunks: dict[Key, dict[int, Array]] = {}
+
+    def add(self, key: Key, chunk: int, frame: Frame) -> None:
+        self._chunks.setdefault(key, {})[chunk] = np.frombuffer(frame, np.uint8).copy()
+
+    def forget(self, key: Key) -> None:
+        self._chunks.pop(key, None)
+
+    def value(self, entry: AssignEntry, frame: Frame, elements: int) -> Array:
+        """Return the value that an assignment gives a chunk of so many elements.
+
+        Raises KeyNotInitializedError if it names a value that was not supplied.
+        """
+        dtype = named_dtype(entry.dtype, entry.key)
+        if not entry.digest:
+            return np.frombuffer(frame, np.uint8).copy().view(dtype)
+        if entry.digest == ZEROS:
+            return np.zeros(elements, dtype)
+        data = self._chunks.get(entry.key, {}).get(entry.chunk)
+        if data is None or data.size != elements * dtype.itemsize or digest_of(data) != entry.digest:
+            raise KeyNotInitializedError(f"chunk {entry.chunk} of key {entry.key!r} was not supplied", key=entry.key)
+        return data.view(dtype)
+
+
+def check_assignment(
+    entry: AssignEntry, frame: Frame, stored: StoredKey | None, chunk_elements: int, needs_whole: bool
+) -> None:
+    """Raise before anything changes if this chunk cannot be set. `needs_whole`: the optimizer needs whole keys.
+
+    Raises:
+        ProtocolError, ArrayError: shape, chunk and bytes do not fit each other. ConfigError: it should be whole.
+        KeyExistsError: an init of a key that has been overwritten since.
+    """
+    if entry.epoch < 1:
+        raise ProtocolError(
+            f"key {entry.key!r}: got epoch {entry.epoch}, but the first assignment must have epoch 1", key=entry.key
+        )
+    dtype = named_dtype(entry.dtype, entry.key)
+    elements = math.prod(entry.shape)
+    if elements > MAX_ELEMENTS:
+        raise ProtocolError(f"key {entry.key!r}: shape {entry.shape} has more than 2**62 elements", key=entry.key)
+    if entry.row_sparse:
+        if entry.digest != ZEROS or frame_bytes(frame):
+            raise ProtocolError(f"row-sparse key {entry.key!r} must be assigned zeros first", key=entry.key)
+    else:
+        _check_chunk(entry, frame, elements, dtype, chunk_elements, needs_whole)
+    if stored and entry.epoch == 1 and entry.chunk in stored.chunks and stored.chunks[entry.chunk].epoch > 1:
+        raise KeyExistsError(
+            f"key {entry.key!r} is already initialized; use broadcast to overwrite its value", key=entry.key
+        )
+
+
+def _check_chunk(
+    entry: AssignEntry, frame: Frame, elements: int, dtype: np.dtype[Any], chunk_elements: int, needs_whole: bool
+) -> None:
+    if not entry.chunk < chunk_count(elements, chunk_elements):
+        raise ProtocolError(f"key {entry.key!r} of shape {entry.shape} has no chunk {entry.chunk}", key=entry.key)
+    start, stop = chunk_range(entry.chunk, elements, chunk_elements)
+    size = memoryview(frame).nbytes
+    if entry.digest and not size:
+        size = (stop - start) * dtype.itemsize
+    if size != (stop - start) * dtype.itemsize:
+        raise ProtocolError(
+            f"chunk {entry.chunk} of key {entry.key!r} arrived with {size} bytes, but {stop - start} elements of "
+            f"{entry.dtype} require {(stop - start) * dtype.itemsize}",
+            key=entry.key,
+        )
+    if needs_whole and not entry.on_one_server and size < elements * dtype.itemsize:
+        raise ConfigError(
+            f"key {entry.key!r}: the servers' optimizer requires whole arrays, but the key is split into chunks: call "
+            "set_optimizer on every rank before init",
+            key=entry.key,
+        )

@@ -1,0 +1,112 @@
+"""The pushes of an asynchronous key. Each is applied at once, those of one worker in their order. Pure.
+
+A refusal concerns only that one push. `staleness.py` says how much of an old push counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from kvstore.errors import ArrayError, ConfigError, KVStoreError, ProtocolError
+from kvstore.network.messages import PushEntry
+from kvstore.runtime.trace import Timer
+from kvstore.server.shard.aggregate import Aggregate, Array, NewArray
+from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.staleness import Staleness
+from kvstore.server.shard.stored import INTEGERS, StoredChunk, StoredKey
+from kvstore.server.shard.updates import Updates
+from kvstore.shared_types import OnStale
+
+
+class AsyncUpdates(Updates):
+    """The optimizer updates the value with every push. `staleness` counts for all keys of the server."""
+
+    def __init__(
+        self,
+        stored: StoredKey,
+        quorum: Quorum,
+        optimizers: Optimizers,
+        staleness: Staleness,
+        new_array: NewArray = np.empty,
+        timer: Timer | None = None,
+    ) -> None:
+        super().__init__(stored, quorum, optimizers, new_array, timer)
+        self._staleness = staleness
+
+    def owner(self, rank: int) -> int:
+        return rank
+
+    def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
+        if self._rule() is None:
+            raise ConfigError(
+                f"key {entry.key!r}: an asynchronous push requires an optimizer on the servers; call set_optimizer "
+                "first",
+                key=entry.key,
+                rank=rank,
+            )
+        if entry.workers != 1:
+            raise ProtocolError(f"rank {rank} pushed a machine's sum to {entry.key!r}, no dense synchronous key")
+
+    def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
+        open_round = chunk.open.get((owner, chunk.done[owner] + 1))
+        return open_round is not None and owner in open_round.settled
+
+    def _total(self, complete: Aggregate) -> Array:
+        return complete.finish()
+
+    def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:
+        stored, rule = self.stored, self._rule()
+        assert rule is not None  # `_admit` has checked it, and optimizers are only ever replaced
+        factor = self._staleness.factor(stored, chunks, owner)
+        if factor == 0:
+            chunks[0].drop_push(owner)
+            return None
+        if stored.dtype.kind in INTEGERS:
+            text = f"key {stored.key!r} has dtype {stored.dtype.name}; optimizers require a floating-point key"
+            return ArrayError(f"{text}; the value is unchanged", key=stored.key)
+        if factor != 1:
+            total *= total.dtype.type(factor)
+        return self._optimize(chunks, rule, total, owner)
+
+    def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
+        return chunk.done[rank] >= number and not self.behind(chunk, rank)
+
+    def behind(self, chunk: StoredChunk, rank: int) -> dict[int, int]:
+        """Return the ranks that `rank` has to wait for under the staleness bound, with their numbers of pushes."""
+        stored = self.stored
+        least = chunk.done[rank] - stored.staleness
+        if stored.staleness < 0 or stored.on_stale != OnStale.BLOCK or least <= 0:
+            return {}
+        slow = [other for other in range(self._quorum.num_workers) if chunk.done[other] < least]
+        return {other: chunk.done[other] for other in slow if self._quorum.roster.worker(other).in_rounds}
+
+    def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
+        slow = self.behind(chunk, rank)
+        if not slow:
+            return f"this worker's push {number} has not arrived"
+        listed = ", ".join(f"rank {slower} has pushed {done} times" for slower, done in slow.items())
+        return f"rank {rank} has pushed {number} times, {listed}, and the staleness bound is {self.stored.staleness}"
+
+    def restart_at(self, chunk: StoredChunk, number: int) -> None:
+        self._skip(chunk, 0, number)
+
+    def declare(self, rank: int, number: int, enters: bool) -> int:
+        latest = max(number, self.stored.latest_round)
+        for chunk in self.stored.chunks.values():
+            self._skip(chunk, rank, number)
+        if enters:  # a replacement numbers its pushes independently of the other workers
+            return number
+        return latest
+
+    def _skip(self, chunk: StoredChunk, rank: int, number: int) -> None:
+        """Let an assignment stand for the first `number` pushes of `rank`, whether they have arrived or not."""
+        if number <= chunk.done[rank]:
+            return
+        chunk.done[rank] = number
+        for owner, pushed in list(chunk.open):
+            if owner == rank and pushed <= number:
+                del chunk.open[owner, pushed]
+        self._advance(chunk, rank)

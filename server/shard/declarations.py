@@ -1,0 +1,168 @@
+"""Rank 0 *defines* each key that it has assigned. Other ranks *declare* their view of it, which must match. Pure.
+
+A declaration is also how a replacement or a late worker enters the rounds of a key, or withdraws from them.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvstore.config import Config
+from kvstore.errors import (
+    ArrayError,
+    KVStoreError,
+    MismatchError,
+    OperationTimeoutError,
+    PeerLeftError,
+    PeerLostError,
+    ProtocolError,
+)
+from kvstore.network import messages
+from kvstore.network.messages import DeclaredEntry, KeyEntry
+from kvstore.runtime.roster import RosterCopy
+from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.addresses import WorkerAddresses
+from kvstore.server.shard.assignments import Supplies
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.schedule import Schedule
+from kvstore.server.shard.stored import new_key
+from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiting
+from kvstore.shared_types import Key, Role
+
+
+class Declarations:
+    """`definitions` has rank 0's view of every key of the job, also of those that lie on other servers."""
+
+    def __init__(
+        self,
+        config: Config,
+        keys: KeyTable,
+        quorum: Quorum,
+        addresses: WorkerAddresses,
+        schedule: Schedule,
+        supplies: Supplies,
+        waiting: Waiting,
+        out: Outbox,
+    ) -> None:
+        self.definitions: dict[Key, KeyEntry] = {}
+        self._num_servers = max(1, config.num_servers)
+        self._keys = keys
+        self._quorum = quorum
+        self._addresses = addresses
+        self._schedule = schedule
+        self._supplies = supplies
+        self._waiting = waiting
+        self._out = out
+
+    def declare(self, sender: str, message: messages.Declare, now: float) -> None:
+        self._waiting.serve_for_job(sender, message, now, partial(self._try_declare, sender, message, now))
+
+    def _try_declare(self, sender: str, message: messages.Declare, now: float) -> OnTimeout | None:
+        if message.incarnation and not self._addresses.is_current(message.rank, sender):
+            return None  # it died, and nobody waits for the answer
+        if message.defines:
+            self._define(message)
+            self._out.done(sender, message.sequence)
+            return None
+        for entry in reversed(message.entries):  # the last key is defined last, so this finds a missing one soonest
+            if self._is_undefined(entry):
+                require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
+                return partial(self._timeout_error, message)
+        for entry in message.entries:
+            check_declaration(entry, self.definitions[entry.key], message.rank)
+        if message.enters:
+            self._quorum.roster.note_replacement(message.rank, message.incarnation, has_entered=True)
+        entries = [self._declare_key(message, entry) for entry in message.entries]
+        wait = 0.0  # if rounds cannot continue without this worker, it must not wait for one
+        if all(self._quorum.has_enough_workers(entry.key) for entry in message.entries):
+            wait = self._schedule.next_expected_in(now)
+        answer = messages.Declared(
+            sequence=message.sequence, entries=entries, position=self._schedule.reached(), wait=wait
+        )
+        self._out.add(Send(sender, answer))
+        return None
+
+    def _declare_key(self, message: messages.Declare, entry: KeyEntry) -> DeclaredEntry:
+        definition = self.definitions[entry.key]
+        updates = self._keys.updates.get(entry.key)
+        if updates is None or updates.stored.latest_epoch < definition.epoch:
+            updates = self._keys.new_updates(new_key(definition))  # in its present shape the key has no chunk here
+        latest = updates.declare(message.rank, entry.round, message.enters)
+        if message.enters:
+            self._quorum.enter(message.rank, entry.key, latest)
+            updates.apply_complete_rounds()
+        elif message.withdraws:
+            self._quorum.withdraw(message.rank, entry.key)
+            updates.apply_complete_rounds()
+        for index in updates.stored.chunks:
+            self._waiting.retry((entry.key, index))
+        return DeclaredEntry(definition, latest, updates.stored.earlier)
+
+    def _define(self, message: messages.Declare) -> None:
+        if message.rank != 0:
+            raise ProtocolError(f"keys defined by rank {message.rank}: only rank 0 may define keys", rank=message.rank)
+        server = max((entry.first for entry in message.entries), default=0)
+        if server >= self._num_servers:
+            raise ProtocolError(
+                f"a key is placed on server {server}, but the job has {self._num_servers} servers", rank=0
+            )
+        for entry in message.entries:
+            if self.definitions.get(entry.key, entry).epoch <= entry.epoch:  # else it is a late repeat
+                self.definitions[entry.key] = entry
+                self._supplies.forget(entry.key)
+                self._quorum.add_key(entry.key)
+        self._waiting.job_changed = True
+
+    def forget_undefined_epochs(self) -> None:
+        """Do not count a broadcast in which rank 0 died: that of its successor would be taken for a repeat of it."""
+        for key in self._keys.stored.keys() & self.definitions.keys():
+            stored = self._keys.stored[key]
+            stored.latest_epoch = min(stored.latest_epoch, self.definitions[key].epoch)
+            for chunk in stored.chunks.values():
+                chunk.epoch = min(chunk.epoch, stored.latest_epoch)
+
+    @property
+    def arriving_chunks(self) -> int:
+        """How many chunks are here of values that rank 0 is still sending."""
+        epochs = {key: definition.epoch for key, definition in self.definitions.items()}
+        return sum(chunk.epoch > epochs.get(chunk.key, 0) for chunk in self._keys.chunks())
+
+    def _is_undefined(self, entry: KeyEntry) -> bool:
+        return entry.key not in self.definitions or self.definitions[entry.key].epoch < entry.epoch
+
+    def _timeout_error(self, message: messages.Declare) -> KVStoreError:
+        keys = [entry.key for entry in message.entries if self._is_undefined(entry)]
+        text = f"rank 0 has not completed init or broadcast for {len(keys)} keys, first {keys[0]!r}"
+        return OperationTimeoutError(text, key=keys[0])
+
+
+def require_rank_0(roster: RosterCopy, deed: str) -> None:
+    """Raise an error for a request that waits for rank 0 to do something, if rank 0 is gone."""
+    gone = roster.worker(0).gone
+    if gone is None:
+        return
+    if gone.lost:
+        text = f"worker 0 was lost before it {deed}"
+        raise PeerLostError(text, role=Role.WORKER.value, rank=0, age=gone.age)
+    raise PeerLeftError(f"worker 0 left before it {deed}", role=Role.WORKER.value, rank=0)
+
+
+def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int) -> None:
+    """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
+    if (definition.shape, definition.dtype) != (entry.shape, entry.dtype):
+        raise ArrayError(
+            f"key {entry.key!r}: rank {rank} passed shape {entry.shape} and dtype {entry.dtype}, but rank 0 passed "
+            f"{definition.shape} and {definition.dtype}",
+            key=entry.key,
+            rank=rank,
+        )
+    if entry.row_sparse != definition.row_sparse:
+        mine, theirs = ("row-sparse", "dense") if entry.row_sparse else ("dense", "row-sparse")
+        text = f"rank {rank} gave a {mine} value, rank 0 a {theirs} one: give the same storage type on all ranks"
+        raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)
+    for name in ("sync", "average", "staleness", "on_stale"):
+        declared, defined = getattr(entry, name), getattr(definition, name)
+        if declared != defined:
+            text = f"rank {rank} created its store with {name}={declared}, rank 0 with {name}={defined}"
+            raise MismatchError(f"key {entry.key!r}: {text}", key=entry.key, rank=rank)

@@ -1,0 +1,130 @@
+"""A chunk of a dense key: how it takes pushes, is updated, and answers pulls. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from kvstore.compression.codec import Codec, Context, Payload
+from kvstore.compression.codecs.none import NoneCodec
+from kvstore.compression.registry import codec_named
+from kvstore.errors import ProtocolError
+from kvstore.network.messages import ChunkEntry, PushEntry, ReadState, ValueEntry, WriteState
+from kvstore.optimizer.spec import Optimizer
+from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.aggregate import Aggregate, Array, Encoded, NewArray
+from kvstore.server.shard.checkpoint.chunk_state import read_state, write_state
+from kvstore.server.shard.publish import publish, value_for
+from kvstore.server.shard.stored import INTEGERS, StoredChunk, StoredKey
+from kvstore.shared_types import Frame
+from kvstore.values.digests import ZEROS, digest_of
+
+
+class DenseChunk(StoredChunk):
+    """A range of the flat key."""
+
+    _digest = 0, ""  # a version, and the digest of its value
+
+    def new_round(self, new_array: NewArray) -> Aggregate:
+        return Aggregate(self.dtype, new_array)
+
+    def add_push(
+        self, stored: StoredKey, rounds: Mapping[StoredChunk, Aggregate], rank: int, entry: PushEntry, frame: Frame
+    ) -> None:
+        own_round = rounds[self]
+        if not entry.workers:
+            own_round.add_empty(rank)
+            return
+        elements = self.size
+        if entry.whole:
+            elements = stored.elements
+        context = Context(
+            key=entry.key,
+            n=elements,
+            chunk=self.index,
+            offset=self.start,
+            rank=rank,
+            round=entry.round,
+            dtype=self.dtype,
+        )
+        push = Encoded(self._codec_of(entry, rank), Payload(frame, entry.meta), context)
+        if len(rounds) == 1:
+            own_round.add(push)
+        else:  # it is summed once for all chunks, and each takes its part of the sum
+            whole_key = own_round.whole_key or Aggregate(stored.dtype)
+            whole_key.screen = own_round.screen
+            whole_key.add(push)
+            for chunk, open_round in rounds.items():
+                open_round.join(whole_key, chunk.span, rank)
+        for open_round in rounds.values():
+            open_round.missing_gradients -= entry.workers - 1
+        stored.count_push(push.codec, push.payload, context)
+
+    def _codec_of(self, entry: PushEntry, rank: int) -> Codec:
+        codec = codec_named(entry.codec)
+        if self.dtype.kind in INTEGERS and not isinstance(codec, NoneCodec):
+            raise ProtocolError(
+                f"rank {rank} pushed key {entry.key!r}, which has dtype {self.dtype}, as {entry.codec}: integers "
+                f"must be sent uncompressed",
+                key=entry.key,
+                rank=rank,
+            )
+        if codec.unit == "key" and codec.accumulates:
+            raise ProtocolError(
+                f"codec {codec.params.type!r} accumulates whole keys, which servers do not support", rank=rank
+            )
+        return codec
+
+    def store_sum(self, stored: StoredKey, total: Array) -> None:
+        publish(stored, self, total, is_sum=True)
+        self.step += 1
+
+    def optimize(
+        self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
+    ) -> None:
+        update = partial(
+            rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
+        )
+        if stored.on_one_server:
+            whole = np.concatenate([chunk.master for chunk in chunks])
+            new, state = update(value=whole, state=stored.state)
+            stored.state = state
+            for chunk in chunks:
+                publish(stored, chunk, new[chunk.span], is_sum=False, feedback=rule.pull_feedback)
+                chunk.state = {name: array[chunk.span] for name, array in state.items()}
+        else:
+            new, state = update(value=self.master, state=self.state)
+            publish(stored, self, new, is_sum=False, feedback=rule.pull_feedback)
+            self.state = state
+        for chunk in chunks:
+            chunk.step += 1
+
+    def drop_push(self, rank: int) -> None:
+        """Nothing is kept of it: the answer to a pull does not depend on the push."""
+
+    def answer(
+        self, asked: ChunkEntry, ids: bytes | None, owner: int, pusher: int | None
+    ) -> list[tuple[ValueEntry, Frame]]:
+        if asked.rows is not None:
+            raise ProtocolError(f"key {self.key!r} is dense, but a request treats it as row-sparse", key=self.key)
+        if asked.digest:
+            digest = self._current_digest()
+            if digest in (asked.digest, ZEROS):  # the worker needs no payload
+                return [(ValueEntry(asked, self.version, digest=digest), b"")]
+        return [value_for(self, asked)]
+
+    def _current_digest(self) -> str:
+        if self._digest[0] != self.version:
+            self._digest = self.version, digest_of(self.value)
+        return self._digest[1]
+
+    def read_state(self, sender: str, message: ReadState, own_optimizer: str | None) -> Send:
+        return read_state(sender, message, self)
+
+    def write_state(
+        self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
+    ) -> None:
+        write_state(message, frames, stored, self, optimizer)

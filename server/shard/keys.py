@@ -1,0 +1,74 @@
+"""The keys that one server holds. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from kvstore.compression.policy import CompressionPolicy
+from kvstore.errors import KeyNotInitializedError
+from kvstore.runtime.trace import Timer
+from kvstore.server.shard.aggregate import NewArray
+from kvstore.server.shard.async_updates import AsyncUpdates
+from kvstore.server.shard.installed_optimizer import Optimizers
+from kvstore.server.shard.publish import follow
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.staleness import Staleness
+from kvstore.server.shard.stored import StoredChunk, StoredKey
+from kvstore.server.shard.sync_updates import SyncUpdates
+from kvstore.server.shard.updates import Updates
+from kvstore.shared_types import Key
+
+
+class KeyTable:
+    """Each key has an entry in `stored` and one in `updates`. `policy` is the compression setting in force."""
+
+    def __init__(
+        self, quorum: Quorum, optimizers: Optimizers, new_array: NewArray = np.empty, timer: Timer | None = None
+    ) -> None:
+        self.stored: dict[Key, StoredKey] = {}
+        self.updates: dict[Key, Updates] = {}
+        self.policy: CompressionPolicy | None = None
+        self.staleness = Staleness()
+        self._quorum = quorum
+        self._optimizers = optimizers
+        self._new_array = new_array
+        self._timer = timer
+
+    def add(self, stored: StoredKey) -> Updates:
+        """Add a key, or replace the one of that name."""
+        updates = self.new_updates(stored)
+        self.stored[stored.key] = stored
+        self.updates[stored.key] = updates
+        follow(stored, self.policy)
+        self._quorum.add_key(stored.key)
+        return updates
+
+    def new_updates(self, stored: StoredKey) -> Updates:
+        if stored.sync:
+            return SyncUpdates(stored, self._quorum, self._optimizers, self._new_array, self._timer)
+        return AsyncUpdates(stored, self._quorum, self._optimizers, self.staleness, self._new_array, self._timer)
+
+    def set_policy(self, policy: CompressionPolicy | None, flush: bool) -> None:
+        self.policy = policy
+        for stored in self.stored.values():
+            follow(stored, policy, flush)
+
+    def get(self, key: Key, index: int) -> tuple[Updates, StoredChunk] | None:
+        updates = self.updates.get(key)
+        if updates is None or index not in updates.stored.chunks:
+            return None
+        return updates, updates.stored.chunks[index]
+
+    def find(self, key: Key, index: int) -> tuple[Updates, StoredChunk]:
+        """`get`, but raise KeyNotInitializedError if the chunk is not here."""
+        found = self.get(key, index)
+        if found is None:
+            text = f"chunk {index} of key {key!r} is not on this server: call init first"
+            raise KeyNotInitializedError(text, key=key)
+        return found
+
+    def chunks(self) -> Iterator[StoredChunk]:
+        for stored in self.stored.values():
+            yield from stored.chunks.values()

@@ -1,0 +1,158 @@
+"""Serves pushes and pulls: hands pushes to the `Updates` of their key, and answers pulls after their round. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+import numpy as np
+from msgspec import structs
+
+from kvstore.compression.kernels.threads import RunTasks
+from kvstore.errors import KVStoreError, OperationTimeoutError, ProtocolError
+from kvstore.network import messages
+from kvstore.network.messages import ChunkEntry, PushEntry
+from kvstore.network.messages.rows import ROWS
+from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.declarations import require_rank_0
+from kvstore.server.shard.keys import KeyTable
+from kvstore.server.shard.quorum import Quorum
+from kvstore.server.shard.rows.requests import with_ids
+from kvstore.server.shard.stored import StoredChunk
+from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD, Updates
+from kvstore.server.shard.waiting import OnTimeout, Outbox, Waiter, Waiting
+from kvstore.shared_types import Frame
+
+NEAR = 8
+"""A push is acknowledged on receipt if its round is at most this many beyond the last complete one."""
+
+
+class PushPull:
+    """`run` applies the chunks of one message, perhaps in parallel."""
+
+    def __init__(self, keys: KeyTable, quorum: Quorum, waiting: Waiting, out: Outbox, run: RunTasks) -> None:
+        self._keys = keys
+        self._quorum = quorum
+        self._waiting = waiting
+        self._out = out
+        self._run = run
+
+    @np.errstate(all="ignore")  # whether infinity may come here is decided where gradients enter
+    def push(self, sender: str, message: messages.Push, frames: Sequence[Frame]) -> None:
+        if len(frames) != len(message.entries):
+            raise ProtocolError(f"push of {len(message.entries)} chunks arrived with {len(frames)} frames")
+        pushes = list(zip(message.entries, frames, strict=True))
+        if self._are_independent(message.entries):
+            groups = [pushes]
+        else:
+            groups = [[push] for push in pushes]
+        for group in groups:
+            self._run([partial(self._push_chunk, sender, message, *push) for push in group])
+            self._waiting.job_changed = True
+            for entry, _ in group:
+                for index in self._affected_chunks(entry):
+                    self._waiting.retry((entry.key, index))
+        self._acknowledge(sender, message)
+
+    def _push_chunk(self, sender: str, message: messages.Push, entry: PushEntry, frame: Frame) -> None:
+        try:
+            updates, chunk = self._keys.find(entry.key, entry.chunk)
+            updates.push(chunk, message.rank, entry, frame)
+        except KVStoreError as error:
+            self._out.failed(sender, message.sequence, error, ChunkEntry(entry.key, entry.chunk, entry.round, 0))
+
+    def _affected_chunks(self, entry: PushEntry) -> Iterable[int]:
+        """Return the chunks whose round a push may complete."""
+        stored = self._keys.stored.get(entry.key)
+        if stored is not None and (stored.on_one_server or entry.whole):
+            return stored.chunks
+        return (entry.chunk,)
+
+    def _are_independent(self, entries: Sequence[PushEntry]) -> bool:
+        """Return whether each push concerns one chunk of its own, and some need decoding."""
+        stored = self._keys.stored
+        if any(entry.whole or (entry.key in stored and stored[entry.key].on_one_server) for entry in entries):
+            return False
+        distinct = len({(entry.key, entry.chunk) for entry in entries}) == len(entries)
+        return distinct and any(entry.codec not in ("none", ROWS) for entry in entries)
+
+    def _acknowledge(self, sender: str, push: messages.Push, near: int = NEAR) -> None:
+        """Acknowledge a push, or delay that to slow a worker that is far ahead: it limits its unacknowledged pushes.
+
+        The answer waits until the push is at most `near` rounds ahead. A push beyond `MAX_ROUNDS_AHEAD` was not kept;
+        `near` then becomes that limit, and the answer is `Again` instead of `Ack`.
+        """
+        far = max(push.entries, key=self._ahead, default=None)
+        if far is not None and self._ahead(far) > MAX_ROUNDS_AHEAD:
+            near = MAX_ROUNDS_AHEAD
+        if far is None or self._ahead(far) <= near:
+            if near == NEAR:
+                self._out.done(sender, push.sequence)
+            else:
+                self._out.add(Send(sender, messages.Again(sequence=push.sequence)))
+            return
+        attempt = partial(self._acknowledge, sender, push, near)  # which may let it wait again, for another chunk
+        self._waiting.keep((far.key, far.chunk), Waiter(sender, push.sequence, math.inf, attempt))
+
+    def _ahead(self, entry: PushEntry) -> int:
+        found = self._keys.get(entry.key, entry.chunk)
+        if found is None:
+            return 0
+        updates, chunk = found
+        return updates.rounds_until(chunk, entry.round)
+
+    def pull(self, sender: str, message: messages.Pull, frames: Sequence[Frame], now: float) -> None:
+        pusher: int | None = message.rank
+        if self._quorum.roster.worker(message.rank).incarnation:
+            pusher = None  # the round may have its predecessor's push
+        for entry, ids in with_ids(message.entries, frames):
+            attempt = partial(self._try_pull, sender, message, entry, ids, pusher)
+            waiter = Waiter(sender, message.sequence, now + message.timeout, attempt, entry, timeout=message.timeout)
+            self._waiting.serve((entry.key, entry.chunk), waiter)
+
+    def _try_pull(
+        self, sender: str, message: messages.Pull, entry: ChunkEntry, ids: bytes | None, pusher: int | None
+    ) -> OnTimeout | None:
+        rank = message.rank
+        found = self._with_value(entry)
+        if found is None:
+            require_rank_0(self._quorum.roster, f"initialized key {entry.key!r}")
+            return partial(self._timeout_error, message, entry)
+        updates, chunk = found
+        error = updates.why_aborted(chunk, rank, entry.report_aborts_after, entry.round)
+        if error is not None:
+            raise error
+        if not updates.can_answer(chunk, rank, entry.round):
+            return partial(self._timeout_error, message, entry)
+        chunk.seen[rank] = chunk.step
+        late = self._quorum.is_late(rank, entry.key)
+        left_out = rank in chunk.left_out.get(entry.round, ())
+        for value, frame in chunk.answer(entry, ids, updates.owner(rank), pusher):
+            if value.missed:  # a worker that is catching up asks for the same differences again after a reconnection
+                chunk.history.note(rank, entry.held)
+            else:
+                chunk.history.note(rank, value.version)
+            updates.stored.count_pull(frame)
+            if late or left_out:
+                self._out.value(sender, structs.replace(value, late=late, left_out=left_out), frame)
+            else:
+                self._out.value(sender, value, frame)
+        return None
+
+    def _with_value(self, entry: ChunkEntry) -> tuple[Updates, StoredChunk] | None:
+        """Return the key and the chunk that a pull asks for; None while rank 0 has not assigned that value."""
+        found = self._keys.get(entry.key, entry.chunk)
+        if found is None or found[1].epoch < entry.epoch:
+            return None
+        return found
+
+    def _timeout_error(self, message: messages.Pull, entry: ChunkEntry) -> KVStoreError:
+        found = self._with_value(entry)
+        if found is None:
+            reason = "rank 0 has not initialized it"
+        else:
+            updates, chunk = found
+            reason = updates.waiting_text(chunk, message.rank, entry.round)
+        text = f"pull of key {entry.key!r} waited {message.timeout:.1f} s on the server: {reason}"
+        return OperationTimeoutError(text, key=entry.key)

@@ -1,0 +1,283 @@
+"""Decides when a round of a synchronous key is complete, and whose pushes count in it. Pure.
+
+A round is complete when it awaits no worker (`Quorum.awaited`):
+
+    a worker that                                           is awaited
+    has pushed the round, or has refused to                 no
+    takes part in the key's rounds                          yes, from its entry round on
+    is gone, in a job without `min_workers`                 yes, in vain: pulls fail (`gone_for_good`)
+    is gone, in a job with `min_workers`                    no, until its replacement enters (`vacate`, `enter`)
+    has missed the round deadline, which makes it *late*    no, until it enters again (`drop_late`)
+    is gone or late, if too few workers would be left       yes
+
+A checkpoint also completes a round that lacks only workers that are out of the rounds (`excuse_absent`).
+
+A complete round is then applied or aborted (`Attendance.verdict`):
+
+    a push that                                             has this effect
+    was refused, by its worker or by the server             the round is aborted
+    is a non-finite pseudo-gradient                         it is left out; if too few are finite, the round is aborted
+    dwarfs more than half of the round's pseudo-gradients   it is left out
+    is empty, and no machine's sum contains its gradient    the round is aborted
+
+Servers need not agree on who was late: each chunk has one server, and all workers copy that server's result. They do
+agree on outliers, because every chunk of a round carries the same magnitudes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from kvstore.errors import KVStoreError
+from kvstore.network.messages import Gone
+from kvstore.runtime.roster import RosterCopy
+from kvstore.shared_types import Key, Role
+from kvstore.values.magnitude import MIN_WORKERS, Magnitude
+
+NOT_ENTERED = math.inf
+"""The entry round of a worker that takes no part in a key's rounds."""
+
+
+class PendingRound(NamedTuple):
+    """The next round of a chunk, which has its first push. `settled`: see `Attendance`."""
+
+    key: Key
+    chunk: int
+    number: int
+    settled: set[int]
+
+
+class Quorum:
+    """Which workers the rounds of one server wait for. The `roster` says which workers are in the job.
+
+    Attributes:
+        min_workers: the job's setting; 0 if every round needs every worker.
+        deadline: the seconds for which a round of `LocalSteps` stays open; None for no limit.
+    """
+
+    def __init__(self, num_workers: int, roster: RosterCopy) -> None:
+        self.num_workers = num_workers
+        self.roster = roster
+        self.min_workers = 0
+        self.deadline: float | None = None
+        self._entry_rounds: dict[Key, dict[int, float]] = {}
+        """By key and rank, the first round that awaits the worker. Workers that were always there are not listed."""
+        self._late: dict[Key, set[int]] = {}
+        self._open_since: dict[tuple[Key, int, int], float] = {}
+        """By key, chunk and round."""
+
+    @property
+    def _minimum(self) -> int:
+        """The fewest workers with which rounds continue."""
+        return max(self.min_workers, 1)
+
+    def awaited(self, key: Key, number: int, settled: Collection[int]) -> list[int]:
+        """Return the ranks that round `number` of a key still needs. It is complete if there are none."""
+        missing = [rank for rank in range(self.num_workers) if rank not in settled]
+        entry_rounds = self._entry_rounds.get(key)
+        if not missing or not entry_rounds:
+            return missing
+        not_entered = sum(first == NOT_ENTERED for first in entry_rounds.values())
+        if self.num_workers - not_entered < self._minimum:
+            return missing
+        awaited = [rank for rank in missing if number >= entry_rounds.get(rank, 0)]
+        if not awaited and not settled:  # the pushes of late workers may be the only ones of this round
+            return sorted(self._late.get(key, ()))
+        return awaited
+
+    def drop_late(self, pending: Iterable[PendingRound], keys: Collection[Key], now: float) -> list[int]:
+        """Withdraw from all `keys` the workers that keep a round open beyond the deadline, and return their ranks."""
+        if self.deadline is None:
+            return []
+        dropped = []
+        open_since = {}
+        for key, chunk, number, settled in pending:
+            since = self._open_since.get((key, chunk, number), now)
+            open_since[key, chunk, number] = since
+            if now - since < self.deadline:
+                continue
+            active = self._active(key)
+            if len(settled & active) < self._minimum:
+                continue
+            late = [rank for rank in self.awaited(key, number, settled) if rank in active]
+            for rank in late:
+                for each in keys:
+                    self.withdraw(rank, each)
+            dropped += late
+        self._open_since = open_since
+        return dropped
+
+    def gone_for_good(self) -> dict[int, Gone]:
+        """Return by rank the workers that rounds await in vain. With `min_workers` a replacement may still come."""
+        if self.min_workers:
+            return {}
+        return {gone.rank: gone for gone in self.roster.gone(Role.WORKER)}
+
+    def has_absent_workers(self) -> bool:
+        return not all(self.roster.worker(rank).in_rounds for rank in range(self.num_workers))
+
+    def excuse_absent(self, attendance: Attendance) -> None:
+        """Complete a round that lacks only workers that are out of the rounds, however few are left."""
+        missing = frozenset(range(self.num_workers)) - attendance.settled
+        if not any(self.roster.worker(rank).in_rounds for rank in missing):
+            attendance.absent |= missing
+
+    # --- who takes part in a key's rounds -----------------------------------------------------------------------------
+
+    def add_key(self, key: Key) -> None:
+        if key in self._entry_rounds:
+            return
+        self._entry_rounds[key] = {}
+        if self.min_workers:
+            for rank in range(self.num_workers):
+                if not self.roster.worker(rank).in_rounds:
+                    self._entry_rounds[key][rank] = NOT_ENTERED
+
+    def vacate(self, rank: int) -> None:
+        """The process that had this rank is gone. Its replacement enters each key just before its first push."""
+        for late in self._late.values():
+            late.discard(rank)
+        if self.min_workers:
+            for entry_rounds in self._entry_rounds.values():
+                entry_rounds[rank] = NOT_ENTERED
+
+    def enter(self, rank: int, key: Key, after: int) -> None:
+        """Await a replacement or a late worker in the rounds after round `after`."""
+        self._entry_rounds[key][rank] = after + 1
+        self._late.get(key, set()).discard(rank)
+
+    def withdraw(self, rank: int, key: Key) -> None:
+        """Make a live worker late: it is not awaited until it enters."""
+        entry_rounds = self._entry_rounds.get(key)
+        if entry_rounds is not None and entry_rounds.get(rank) != NOT_ENTERED:
+            entry_rounds[rank] = NOT_ENTERED
+            self._late.setdefault(key, set()).add(rank)
+
+    def is_late(self, rank: int, key: Key) -> bool:
+        return rank in self._late.get(key, ())
+
+    def has_enough_workers(self, key: Key) -> bool:
+        return len(self._active(key)) >= self._minimum
+
+    def _active(self, key: Key) -> set[int]:
+        """Return the live workers that take part in the key's rounds."""
+        entry_rounds = self._entry_rounds.get(key, {})
+        entered = [rank for rank in range(self.num_workers) if entry_rounds.get(rank) != NOT_ENTERED]
+        return {rank for rank in entered if self.roster.worker(rank).gone is None}
+
+
+class Verdict(NamedTuple):
+    """The `error` that aborts a complete round, or else the ranks whose pushes it leaves out."""
+
+    error: KVStoreError | None = None
+    left_out: frozenset[int] = frozenset()
+
+
+class Attendance:
+    """What each worker has contributed to one round of one chunk. `Aggregate` adds the values.
+
+    Attributes:
+        ranks: the workers that have pushed.
+        refused: the workers whose push was refused, and why.
+        absent: the workers that the round does without.
+        missing_gradients: how many more pushes there are than gradients in them. 0 in a valid round.
+        screen: the magnitudes of the pushes, if they carry any.
+    """
+
+    def __init__(self) -> None:
+        self.ranks: set[int] = set()
+        self.refused: dict[int, KVStoreError] = {}
+        self.absent: frozenset[int] = frozenset()
+        self.missing_gradients = 0
+        self.screen: Screen | None = None
+
+    @property
+    def settled(self) -> set[int]:
+        """The ranks whose push is here, or will not come."""
+        return self.ranks | self.refused.keys() | self.absent
+
+    @property
+    def error(self) -> KVStoreError | None:
+        """The refusal that aborts the round. It is known before the round is complete."""
+        if not self.refused:
+            return None
+        return self.refused[min(self.refused)]
+
+    def add_magnitude(self, rank: int, magnitude: Magnitude, num_workers: int) -> None:
+        self._screen(num_workers).add(rank, magnitude)
+
+    def add_non_finite(self, rank: int, error: KVStoreError, num_workers: int) -> None:
+        """Note that a worker has withheld its pseudo-gradient. The verdict says whether `error` aborts the round."""
+        self._screen(num_workers).add_non_finite(rank, error)
+        self.absent |= {rank}
+
+    def _screen(self, num_workers: int) -> Screen:
+        if self.screen is None:
+            self.screen = Screen(num_workers)
+        return self.screen
+
+    def verdict(self, key: Key, number: int) -> Verdict:
+        """Decide on the complete round."""
+        if self.refused:
+            return Verdict(self.error)
+        if self.screen is not None and self.screen.error is not None:
+            return Verdict(self.screen.error)
+        if self.missing_gradients:
+            pushes = len(self.ranks)
+            text = (
+                f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of "
+                f"{pushes - self.missing_gradients} workers instead of {pushes}, because the sum within a machine was "
+                "interrupted"
+            )
+            return Verdict(KVStoreError(text, key=key))
+        if self.screen is not None:
+            return Verdict(left_out=self.screen.faulty())
+        return Verdict()
+
+
+class Screen:
+    """Finds the outliers among the pseudo-gradients of one round, in a job of at most `workers` workers.
+
+    Dwarfing more than half of the finite, nonzero pushes is a comparison with the median. Workers without progress have
+    no vote, so that they cannot outvote one that trains.
+    """
+
+    def __init__(self, workers: int) -> None:
+        self._workers = workers
+        self._finite: dict[int, Magnitude] = {}
+        self._non_finite: dict[int, KVStoreError] = {}
+
+    def add(self, rank: int, magnitude: Magnitude) -> None:
+        self._finite[rank] = magnitude
+
+    def add_non_finite(self, rank: int, error: KVStoreError) -> None:
+        self._finite.pop(rank, None)
+        self._non_finite[rank] = error
+
+    def is_safe(self, rank: int) -> bool:
+        """Whether this push counts, whatever the missing workers push. Until then it must not be added to the sum."""
+        own = self._finite.get(rank)
+        if own is None or not own.norm:
+            return True
+        return 2 * sum(not own.dwarfs(other) for other in self._voters()) >= self._workers
+
+    @property
+    def error(self) -> KVStoreError | None:
+        """Why the complete round is aborted: too few of its workers are finite to do without the others."""
+        finite, non_finite = len(self._finite), len(self._non_finite)
+        if non_finite and (finite + non_finite < MIN_WORKERS or non_finite > finite):
+            return self._non_finite[min(self._non_finite)]
+        return None
+
+    def faulty(self) -> frozenset[int]:
+        """Return the ranks that the complete round leaves out."""
+        voters = list(self._voters())
+        smallest = min((voter.norm for voter in voters), default=0.0)
+        suspects = {rank: own for rank, own in self._finite.items() if own.norm > own.factor * smallest}
+        outliers = {rank for rank, own in suspects.items() if 2 * sum(map(own.dwarfs, voters)) > len(voters)}
+        return frozenset(outliers | self._non_finite.keys())
+
+    def _voters(self) -> Iterator[Magnitude]:
+        return (magnitude for magnitude in self._finite.values() if magnitude.norm)

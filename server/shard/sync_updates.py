@@ -1,0 +1,152 @@
+"""The rounds of a synchronous key. Each sums one push of every worker that `quorum.py` awaits. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+
+from kvstore.errors import KVStoreError, PeerLeftError, PeerLostError, ServerError
+from kvstore.network.messages import Gone, PushEntry
+from kvstore.optimizer.spec import Optimizer
+from kvstore.server.shard.aggregate import Aggregate, Array
+from kvstore.server.shard.stored import INTEGERS, JOINT, StoredChunk, StoredKey
+from kvstore.server.shard.updates import Updates
+from kvstore.shared_types import Role
+
+
+class SyncUpdates(Updates):
+    """The value is the sum of the last round, or what the optimizer makes of the old value and that sum."""
+
+    def owner(self, rank: int) -> int:
+        return JOINT
+
+    def _admit(self, rounds: Iterable[Aggregate], rank: int, entry: PushEntry) -> None:
+        if entry.magnitude is not None:
+            for open_round in rounds:
+                open_round.add_magnitude(rank, entry.magnitude, self._quorum.num_workers)
+
+    def _note_refusal(self, open_round: Aggregate, rank: int, entry: PushEntry, error: KVStoreError) -> None:
+        if entry.magnitude is not None and not entry.magnitude.finite:
+            open_round.add_non_finite(rank, error, self._quorum.num_workers)
+        else:
+            super()._note_refusal(open_round, rank, entry, error)
+
+    def _is_complete(self, chunk: StoredChunk, owner: int) -> bool:
+        return not self._awaited(chunk)
+
+    def _awaited(self, chunk: StoredChunk) -> list[int]:
+        number = chunk.done[JOINT] + 1
+        open_round = chunk.open.get((JOINT, number))
+        if open_round is None:
+            return self._quorum.awaited(self.stored.key, number, ())
+        return self._quorum.awaited(self.stored.key, number, open_round.settled)
+
+    def missing(self, chunk: StoredChunk) -> list[int]:
+        """Return the ranks that the chunk's next update awaits, in this chunk or in one that is updated with it."""
+        return sorted({rank for part in self._updated_with(chunk) for rank in self._awaited(part)})
+
+    def _rule(self) -> Optimizer[Any] | None:
+        if self.stored.dtype.kind in INTEGERS:
+            return None
+        return self._optimizers.of(self.stored)
+
+    def _total(self, complete: Aggregate) -> Array:
+        stored, rule = self.stored, self._rule()
+        total = complete.finish(writable=rule is not None or stored.average)
+        if rule is not None and rule.mean:
+            return _divided(total, complete.senders())
+        if stored.average:
+            return _divided(total, len(complete.ranks))
+        if stored.extrapolated and len(complete.ranks) < self._quorum.num_workers:
+            factor = self._quorum.num_workers / len(complete.ranks)
+            return (total * factor).astype(total.dtype, copy=False)
+        return total
+
+    def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:
+        rule = self._rule()
+        if rule is not None:
+            return self._optimize(chunks, rule, total, JOINT)
+        try:
+            chunks[0].store_sum(self.stored, total)
+        except MemoryError as error:  # the round must still end, or its pulls would wait until they time out
+            text = f"a server does not have the memory for the sum of key {self.stored.key!r} ({error})"
+            return ServerError(f"{text}: use more servers", key=self.stored.key)
+        return None
+
+    def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
+        if chunk.done[JOINT] >= number:
+            return True
+        error = self.why_never(chunk)
+        if error is not None:
+            raise error
+        return False
+
+    def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:
+        ranks = []
+        for missing in self.missing(chunk):
+            if self._quorum.roster.worker(missing).gone is None:
+                ranks.append(f"{missing}")
+            else:
+                ranks.append(f"{missing}, which was lost")
+        return f"round {chunk.round + 1} is missing the push of rank {', '.join(ranks)}"
+
+    def restart_at(self, chunk: StoredChunk, number: int) -> None:
+        chunk.done = Counter({JOINT: number})
+
+    def declare(self, rank: int, number: int, enters: bool) -> int:
+        return max(number, self.stored.latest_round)
+
+    def rounds_until(self, chunk: StoredChunk, number: int) -> int:
+        return number - chunk.done[JOINT]
+
+    def why_never(self, chunk: StoredChunk) -> KVStoreError | None:
+        gone_for_good = self._quorum.gone_for_good()
+        if not gone_for_good:
+            return None
+        for part in self._updated_with(chunk):
+            for rank in self._awaited(part):
+                if rank in gone_for_good:
+                    return _gone_error(self.stored, part, gone_for_good[rank])
+        return None
+
+    def apply_complete_rounds(self, excuse_absent: bool = False) -> None:
+        for chunk in self.stored.chunks.values():
+            if excuse_absent:
+                for open_round in chunk.open.values():
+                    self._quorum.excuse_absent(open_round)
+            self._advance(chunk, JOINT)
+
+
+def _divided(total: Array, count: int | Array) -> Array:
+    """Return total / count, rounded down for integers. Booleans, whose sum is a logical or, stay as they are."""
+    if total.dtype.kind == "f":
+        np.divide(total, total.dtype.type(count), out=total)
+    elif total.dtype.itemsize < 8 and total.dtype.kind != "b":  # `count` may not fit into this dtype
+        total = np.floor_divide(total, count, dtype=np.int64).astype(total.dtype)
+    elif total.dtype.kind != "b":
+        np.floor_divide(total, total.dtype.type(count), out=total)
+    return total
+
+
+def _gone_error(stored: StoredKey, chunk: StoredChunk, gone: Gone) -> KVStoreError:
+    pushed = [number for (_, number), open_round in chunk.open.items() if gone.rank in open_round.ranks]
+    rounds = max([chunk.round, *pushed])
+    after, lacking = f"after round {rounds} of key {stored.key!r}", f"round {chunk.round + 1} cannot complete"
+    if gone.lost:
+        return PeerLostError(
+            f"worker {gone.rank} was lost (last heartbeat {gone.age:.1f} s earlier) {after}; {lacking}",
+            role=Role.WORKER.value,
+            rank=gone.rank,
+            age=gone.age,
+            key=stored.key,
+        )
+    return PeerLeftError(
+        f"worker {gone.rank} left {after}, so {lacking}: all workers must run the same number of rounds",
+        role=Role.WORKER.value,
+        rank=gone.rank,
+        rounds=rounds,
+        key=stored.key,
+    )
