@@ -24,7 +24,7 @@ REMOTE_MARK = f"GUEST_OF_{MARK}"
 """Marks what `kvstore-server join` starts, without setting a job id. A search for `MARK` matches this suffix too."""
 DONE = "done"
 _PROC = Path("/proc")
-_PAUSE = 0.02  # seconds between looks at processes that were told to end
+_PAUSE = 0.02  # seconds between looks at processes that were asked to exit
 _LIMIT = 5.0  # seconds in which a killed process has to be gone
 
 

@@ -1,4 +1,4 @@
-"""How a launcher tells the scheduler of its job which processes have ended."""
+"""A launcher's connection to its scheduler: it reports exits, and asks for the roster."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class SchedulerLink:
     """A launcher's connection to the scheduler."""
 
     last_status: Status | None = None
-    """The status that the scheduler sent at the end of its job, once `tell` or `ask` has received it."""
+    """The status that the scheduler sent at the end of its job, once `report` or `ask` has received it."""
 
     def __init__(self, endpoint: str, job: str, config: Config, first: bool = True) -> None:
-        """`endpoint`: as the scheduler told it. `config`: the settings of that job.
+        """`endpoint`: as the scheduler reported it. `config`: the settings of that job.
 
         `first`: this supervisor runs the scheduler. Those of other machines need node ids of their own.
         """
@@ -30,14 +30,14 @@ class SchedulerLink:
         self._transport, self._wire = ZmqTransport(config, STARTER if first else secrets.token_hex(8)), Wire(job)
         self._transport.connect(SCHEDULER, endpoint)
 
-    def tell(self, message: Exited) -> None:
+    def report(self, message: Exited) -> None:
         """Send `message`, which waits until the scheduler can be reached. Never blocks."""
         self._receive(0.0)  # late answers must not pass for those to the next question
         self._transport.send(SCHEDULER, self._wire.encode(message))
 
     def ask(self, seconds: float) -> Status | None:
         """Return what the scheduler knows of the job; None if it does not answer within so many seconds."""
-        self._receive(0.0)  # as in `tell`
+        self._receive(0.0)  # as in `report`
         self._transport.send(SCHEDULER, self._wire.encode(AskStatus(sequence=0)))
         return self.last_status or self._receive(seconds)
 

@@ -1,11 +1,11 @@
-"""Where a worker is in a job that another launcher started, and what adapters have to tell about such a job."""
+"""Where a worker is in a job that another launcher started, and helpers for the adapters."""
 
 from __future__ import annotations
 
 import socket
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from kvstore.config import Config
 from kvstore.errors import ConfigError, JoinError
@@ -33,24 +33,6 @@ class Place(NamedTuple):
     host: int
     hosts: int
     root: str
-
-
-class Adapter(Protocol):
-    """What differs between launchers that start all workers of a job together. `timeout` is in seconds."""
-
-    place: Place
-
-    def new_job(self, config: Config) -> Job:
-        """On rank 0: return the job's id, its secret and the scheduler's port (0 for any)."""
-
-    def publish(self, job: Job, config: Config, timeout: float) -> None:
-        """On rank 0: let the other ranks find the job, whose scheduler is listening."""
-
-    def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
-        """On other ranks: return the job of rank 0. `defaults`: what this worker's own settings say of it."""
-
-    def is_first_on_machine(self, job: Job, timeout: float) -> bool:
-        """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
 
 
 def start_timeout(config: Config) -> float:

@@ -38,7 +38,7 @@ def node_name() -> str:
 
 
 class Rendezvous:
-    """Processes tell each other one JSON value. All of them hold their meetings on a topic in the same order."""
+    """Processes send each other one JSON value. All of them hold their meetings on a topic in the same order."""
 
     def __init__(self, topic: str, value: Any, timeout: float | None = None) -> None:
         """Publish this process's value. Only a process's first meeting waits, and only for rank 0. Raises JoinError."""

@@ -17,12 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.config import ENVIRONMENT, REQUIRED, Config, environment_of, read_config
-from kvstore.launchers.place import SHARED, Adapter, Job, scheduler_address, start_timeout
+from kvstore.launchers.adapters import Adapter, find_adapter
+from kvstore.launchers.place import SHARED, Job, scheduler_address, start_timeout
 from kvstore.launchers.process_group import ProcessGroup, introduce, rank_and_size
 from kvstore.launchers.shared_directory import marked, read_marker
-from kvstore.launchers.slurm import Slurm
 from kvstore.launchers.supervised import Share, Supervised
-from kvstore.launchers.torchrun import Torchrun
 from kvstore.runtime.thread import AtExit
 
 SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
@@ -32,13 +31,6 @@ BESIDE_SEPARATE_JOBS: dict[str, Any] = {}
 TRAINING_UNFINISHED = threading.Event()
 """Set by a framework's binding while an exit would abandon a run, whose other ranks may then wait for this one in a
 collective. `AtExit` cannot tell: Lightning on SIGTERM, and Hydra after an error, end the process by SystemExit."""
-
-
-def find_adapter(environment: Mapping[str, str]) -> Adapter | None:
-    """Return the adapter of the launcher that set these variables, if any. Raises ConfigError if some are missing."""
-    if Torchrun.MARK in environment:  # it may run under srun
-        return Torchrun(environment)
-    return Slurm(environment) if Slurm.MARK in environment else None
 
 
 @contextlib.contextmanager

@@ -85,7 +85,7 @@ class Supervised:
         return not self.running
 
     def stop(self) -> None:
-        """End the supervisor and its processes. The other machines of the job are told at once."""
+        """End the supervisor and its processes. The other machines of the job are notified at once."""
         self._process.terminate()
         if not self.wait(STOP_TIMEOUT):
             self._process.kill()  # its guard kills the rest

@@ -54,7 +54,7 @@ class Torchrun:
 
 
 def random_job(config: Config) -> Job:
-    """Implement `Adapter.new_job` for an adapter that can tell the other ranks what rank 0 chose."""
+    """Implement `Adapter.new_job` for an adapter that can send the other ranks what rank 0 chose."""
     return {"job": secrets.token_hex(8), "secret": secrets.token_hex(16), "root_port": config.root_port}
 
 

@@ -108,7 +108,7 @@ class PublicAddress:
             raise AddressError(f"cannot listen on {where}: {trouble}", address=where) from error
 
     def advice(self, gossip: bool = False) -> str:
-        """Tell users which port has to be reachable, and from where this address cannot be."""
+        """Explain which port has to be reachable, and from where this address cannot be."""
         text = f"Only one TCP port has to be reachable: {self}"
         if gossip:
             text = f"Gossip workers have to reach each other directly, and this TCP port: {self}"

@@ -1,4 +1,4 @@
-"""Runs a worker here, on the orders of a launcher on another machine: `kvstore-server join`. See `guests`."""
+"""Runs a worker here, for a launcher on another machine: `gradkv join`. See `remote_workers`."""
 
 from __future__ import annotations
 
@@ -22,15 +22,17 @@ from kvstore.runtime.member import silence_limit
 from kvstore.runtime.transfer import Transfer, TransferDisplay
 from kvstore.server.launch.address import is_private, join_address
 from kvstore.server.launch.checkpoint_files import Download, are_here
+from kvstore.server.launch.children import TICK, exit_code
+from kvstore.server.launch.exits import shell_code
 from kvstore.server.launch.gpus import Gpus
-from kvstore.server.launch.guests import LAUNCHER_ROUTE, round_trip_text
+from kvstore.server.launch.join_server import LAUNCHER_ROUTE
 from kvstore.server.launch.plan import Plan, new_job
-from kvstore.server.launch.supervisor import TICK, exit_code
+from kvstore.server.launch.remote_workers import round_trip_text
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.tables import remark
 
 LAUNCHER = "launcher"
-SILENT = 3.0  # seconds without an answer after which users are told why
+SILENT = 3.0  # seconds without an answer after which the cause is shown
 UNEXPLAINED = 10.0  # the same, if the link shows no fault
 DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
 FLUSH = 2.0  # seconds for the last message to reach the launcher
@@ -42,8 +44,8 @@ def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | No
     Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
     worker's. Raises JoinError: the launcher cannot be reached. ConfigError: the worker cannot run here.
     """
-    with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as guest:
-        return guest.run()
+    with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
+        return client.run()
 
 
 def gossip_warning(config: Config) -> str:
@@ -64,44 +66,53 @@ class _Join:
         self.address = join_address(self.config.root_uri, self.config.root_port)
         self.transport, self.wire = ZmqTransport(self.config), Wire()
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
-        self.orders = JoinAssignment()
+        self.assignment = JoinAssignment()
         self.child: subprocess.Popen[bytes] | None = None
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.display = TransferDisplay(self.config.progress)
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
         self.guard: guard.Guard | None = None
-        self.heard = self.attended = time.monotonic()
+        self.answered_at = self.sent_at = time.monotonic()
         self.has_answered = self.interrupted = False
-        self.told: set[str] = set()  # what users were told about the current outage
+        self.outage_messages: set[str] = set()  # those that were shown for the current outage
 
     def run(self) -> int:
         if text := gossip_warning(self.config):
             _say(text)
-        while self.orders.code is None and not self.signals:
-            # Messages queue up during an outage. The first one has to wait for the round-trip time.
-            is_due = time.monotonic() >= self.attended + (SILENT if self.told else TICK)
+        while self.assignment.code is None and not self.signals:
+            interval = TICK
+            if self.outage_messages:  # heartbeats queue up during an outage
+                interval = SILENT
+            is_due = time.monotonic() >= self.sent_at + interval
+            # The first heartbeat waits for the connection, because it reports the round-trip time.
             if is_due and (self.has_answered or self.transport.link(LAUNCHER).connected):
-                self._attend()
+                self._send_heartbeat()
             if answers := self._receive():
                 self._note_answer()
                 self._follow(answers[-1])
-                self.heard = time.monotonic()
-            elif time.monotonic() > self.heard + SILENT and not self._waits_for_launcher():
+                self.answered_at = time.monotonic()
+            elif time.monotonic() > self.answered_at + SILENT and not self._waits_for_launcher():
                 break
-        if self.orders.code is not None:
-            self._attend(leaves=True)
-        while self._runs and not self.orders.code and not self.signals:  # a script may go on after its training
+        if self.assignment.code is not None:
+            self._send_heartbeat(leaves=True)
+        while self._runs and not self.assignment.code and not self.signals:  # a script may continue after its training
             time.sleep(TICK)
         if self.signals:
             return self._stop(self.signals.pop())
-        code = self.orders.code or (self.orders.run and self._worker_code) or 0
-        return STOPPED - code if code < 0 else code  # -n means signal n, and becomes 128 + n
+        if self.assignment.code:
+            return self.assignment.code
+        if self.assignment.run:
+            return shell_code(self._worker_code or 0)
+        return 0
 
     def close(self) -> None:
-        self._end_worker(Plan.patience)
-        if self.orders.code is None:
-            self._attend(leaves=True)
-        self.transport.close(flush=FLUSH if self.has_answered and not self.told else 0.0)
+        self._end_worker(Plan.kill_after)
+        if self.assignment.code is None:
+            self._send_heartbeat(leaves=True)
+        if self.has_answered and not self.outage_messages:
+            self.transport.close(flush=FLUSH)
+        else:
+            self.transport.close(flush=0.0)
 
     @property
     def _worker_code(self) -> int | None:
@@ -111,14 +122,22 @@ class _Join:
     def _runs(self) -> bool:
         return self.child is not None and self._worker_code is None
 
-    def _attend(self, leaves: bool = False) -> None:
-        self.attended = time.monotonic()
+    def _send_heartbeat(self, leaves: bool = False) -> None:
+        self.sent_at = time.monotonic()
+        pieces = []
+        if self.download and not self.interrupted:
+            pieces = self.download.take_requests(self.sent_at)
         message = JoinHeartbeat(
-            run=self.orders.run, code=self._worker_code, leaves=leaves, machine=self.machine,
-            round_trip=self.transport.link(LAUNCHER).round_trip, interrupted=self.interrupted,
-            rank=self.config.worker_id, local_rank=self.config.local_rank,
-            pieces=self.download.take_requests(self.attended) if self.download and not self.interrupted else [],
-        )  # fmt: skip
+            run=self.assignment.run,
+            code=self._worker_code,
+            leaves=leaves,
+            machine=self.machine,
+            round_trip=self.transport.link(LAUNCHER).round_trip,
+            interrupted=self.interrupted,
+            rank=self.config.worker_id,
+            local_rank=self.config.local_rank,
+            pieces=pieces,
+        )
         self.transport.send(LAUNCHER, self.wire.encode(message))
 
     def _receive(self) -> list[JoinAssignment]:
@@ -128,52 +147,53 @@ class _Join:
             answer, data = self.wire.decode(frames)
             if isinstance(answer, JoinAssignment):
                 answers.append(answer)
-                if self.download and data and answer.piece is not None and answer.run == self.orders.run:
+                if self.download and data and answer.piece is not None and answer.run == self.assignment.run:
                     self.download.add(answer.piece, data[0], time.monotonic())
         return answers
 
-    def _follow(self, orders: JoinAssignment) -> None:
-        before, self.orders = self.orders, orders
-        if orders.signal and not before.signal:
-            self._signal(orders.signal)
-        if orders.text and (orders.text, orders.run) != (before.text, before.run):
-            _say(orders.text)
-        if orders.run != before.run:
+    def _follow(self, assignment: JoinAssignment) -> None:
+        before, self.assignment = self.assignment, assignment
+        if assignment.signal and not before.signal:
+            self._signal(assignment.signal)
+        if assignment.text and (assignment.text, assignment.run) != (before.text, before.run):
+            _say(assignment.text)
+        if assignment.run != before.run:
             self._end_worker(0.0)  # it has no job any more
-        if not orders.run or orders.signal or orders.code is not None:
+        if not assignment.run or assignment.signal or assignment.code is not None:
             return
-        if orders.run == before.run:
+        if assignment.run == before.run:
             if self.download and self.child is None:
                 self._follow_download(self.download)
-        elif orders.files and not are_here(orders.resume, orders.files):
-            _say(f"downloading the job's checkpoint, {sum(size for _, size in orders.files) / 1e6:.1f} MB")
+        elif assignment.files and not are_here(assignment.resume, assignment.files):
+            _say(f"downloading the job's checkpoint, {sum(size for _, size in assignment.files) / 1e6:.1f} MB")
             self.child, self.download = (
                 None,
-                Download(orders.resume, orders.files, self.config.dead_after, time.monotonic()),
+                Download(assignment.resume, assignment.files, self.config.dead_after, time.monotonic()),
             )
         else:
-            self._start_worker(orders, orders.resume)
+            self._start_worker(assignment, assignment.resume)
 
     def _follow_download(self, download: Download) -> None:
         transfer = Transfer("downloading the checkpoint", download.started, download.share)
         self.display.show(transfer if download.share < 1 else None, "worker 0", time.monotonic())
         if download.share == 1:
-            self._start_worker(self.orders, download.resume)
+            self._start_worker(self.assignment, download.resume)
 
     def _note_answer(self) -> None:
-        if self.told or not self.has_answered:
+        if self.outage_messages or not self.has_answered:
             verb = "reconnected" if self.has_answered else "connected"
             _say(
                 f"{verb} to the launcher at {self.address}; {round_trip_text(self.transport.link(LAUNCHER).round_trip)}"
             )
-        self.has_answered, self.told = True, set()
+        self.has_answered = True
+        self.outage_messages.clear()
 
     def _waits_for_launcher(self) -> bool:
         """Say why the launcher is silent. Return False if the worker has finished without it, or raise JoinError.
 
         A refused connection does not mean that the launcher has ended: routers and tunnels refuse during an outage.
         """
-        link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.heard
+        link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.answered_at
         cause = link.problem and link.problem + self._address_hint
         if link.is_rejected and not self._runs and self._worker_code != 0:
             raise JoinError(
@@ -182,12 +202,12 @@ class _Join:
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
         limit = "" if self._runs else f" for up to {self._timeout:g} s"
         text = f"cannot reach the launcher at {problem}; retrying{limit}"
-        if text not in self.told and (cause or (not self.told and silence > UNEXPLAINED)):
-            self.told.add(text)
+        if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
+            self.outage_messages.add(text)
             _say(text)
         if self._runs or silence <= self._timeout:
             return True
-        if self._worker_code == 0 and self.orders.run:
+        if self._worker_code == 0 and self.assignment.run:
             return False
         setting = "KVSTORE_DEAD_AFTER" if self.has_answered else "KVSTORE_TIMEOUT"
         raise JoinError(
@@ -210,25 +230,31 @@ class _Join:
         config = self.config
         if not self.has_answered:
             return config.timeout
-        may_restart = (config.min_workers or not config.num_servers) and (self._worker_code != 0 or not self.orders.run)
-        return max(silence_limit(config), (may_restart and config.join_timeout) or 0.0)
+        tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
+        has_finished = self._worker_code == 0 and self.assignment.run > 0
+        if tolerates_lost_workers and not has_finished:
+            return max(silence_limit(config), config.join_timeout or 0.0)
+        return silence_limit(config)
 
     def _stop(self, number: int) -> int:
         """Pass a signal on, and give the worker time to save, until another signal comes."""
         self.interrupted = True
-        self._attend()  # before the worker's end makes the launcher look for a cause
-        leaves = bool(self.config.max_workers) and self.orders.code is None and self.orders.rank is not None
+        self._send_heartbeat()  # before the worker's end makes the launcher look for a cause
+        leaves = bool(self.config.max_workers) and self.assignment.code is None and self.assignment.rank is not None
         if leaves:
             self._await_departure()
         self._signal(number)
         deadline = time.monotonic() + self.config.timeout
         while self._runs and not self.signals and time.monotonic() < deadline:
             time.sleep(TICK)
-        _say(f"worker {self.orders.rank} has left the job; " * leaves + f"stopped by {signal.Signals(number).name}")
+        text = f"stopped by {signal.Signals(number).name}"
+        if leaves:
+            text = f"worker {self.assignment.rank} has left the job; {text}"
+        _say(text)
         return STOPPED + number
 
     def _await_departure(self) -> None:
-        """The job must hear of it first: a script that closes its store on a signal would seem to have finished."""
+        """The job must learn of it first: a script that closes its store on a signal would seem to have finished."""
         deadline = time.monotonic() + DEPARTURE
         while time.monotonic() < deadline:
             if any(answer.code is not None for answer in self._receive()):
@@ -238,26 +264,27 @@ class _Join:
         if self.child is not None and self._runs:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
-    def _start_worker(self, orders: JoinAssignment, resume: str) -> None:
-        variables = environment_of(worker_id=orders.rank, local_rank=orders.local_rank, resume=resume)
-        variables |= {**self.gpus.of_worker(orders.local_rank), guard.REMOTE_MARK: self.mark}
-        _say(
-            "starting an additional worker"
-            if orders.rank is None
-            else f"starting worker {orders.rank} of {'up to ' * bool(self.config.max_workers)}{self.config.num_workers}"
-        )
-        if self.child is None and (text := self.gpus.remark(orders.local_rank + 1)):
+    def _start_worker(self, assignment: JoinAssignment, resume: str) -> None:
+        variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
+        variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
+        if assignment.rank is None:
+            _say("starting an additional worker")
+        elif self.config.max_workers:
+            _say(f"starting worker {assignment.rank} of up to {self.config.num_workers}")
+        else:
+            _say(f"starting worker {assignment.rank} of {self.config.num_workers}")
+        if self.child is None and (text := self.gpus.remark(assignment.local_rank + 1)):
             _say(text)
         try:
             self.child = subprocess.Popen(self.command, env={**self.environment, **variables}, start_new_session=True)
-        except (OSError, ValueError) as error:  # ValueError: a NUL in the orders
+        except (OSError, ValueError) as error:  # ValueError: a NUL in the assignment
             raise ConfigError(f"cannot run {self.command[0]!r}: {error}") from error
         self.guard = guard.Guard(self.mark)
         self.guard.watch(self.child.pid)
 
-    def _end_worker(self, patience: float) -> None:
+    def _end_worker(self, kill_after: float) -> None:
         if self.child is not None and self.child.returncode is None:
-            guard.end(self.mark, [self.child.pid], patience, hurries=lambda: bool(self.signals))
+            guard.end(self.mark, [self.child.pid], kill_after, hurries=lambda: bool(self.signals))
             self.child.poll()
         if self.guard is not None:
             self.guard.dismiss()

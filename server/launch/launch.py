@@ -74,28 +74,38 @@ def launch(options: Mapping[str, Any]) -> int:
         config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
     where = _addresses(options["host"], options["port"], config, is_tunneled=bool(slots) and tunnels(options))
+    servers = options["servers"]
+    if servers is None:
+        servers = int(not options["gossip"])
     plan = plan_of(
-        config, env, command=options["command"], workers=workers, gossip=options["gossip"], elsewhere=remote,
-        servers=int(not options["gossip"]) if options["servers"] is None else options["servers"],
-        initial=initial, **where,
+        config,
+        env,
+        command=options["command"],
+        workers=workers,
+        remote_workers=remote,
+        initial=initial,
+        servers=servers,
+        gossip=options["gossip"],
         worker_env=variables(options["worker_env"], os.environ),
-        server_env=variables(options["server_env"], os.environ), prefixed=not options["no_prefix"],
-    )  # fmt: skip
+        server_env=variables(options["server_env"], os.environ),
+        prefixed=not options["no_prefix"],
+        **where,
+    )
     for own in (plan.worker_env, plan.server_env):
         threads.configured_threads({**environment, **own}.get(threads.SETTING, ""))
-    here, each = plan.workers - remote, options["gpus_per_worker"]
+    here, each = plan.local_workers, options["gpus_per_worker"]
     gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
     plan = replace(plan, gpus=gpus, grace=plan.grace if options["grace"] is None else options["grace"])
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
-    if plan.restarts and not (plan.snapshots or plan.gossip):
+    if plan.restarts and not (plan.checkpoint_dir or plan.gossip):
         if here or plan.is_elastic:  # otherwise the model may be on remote workers only
             return _with_temporary_checkpoints(plan, run)
         _say(NO_CHECKPOINTS)
     code = run(plan)
-    if code and plan.snapshots:
-        found, directory = _latest_round(plan.snapshots), plan.snapshots
+    if code and plan.checkpoint_dir:
+        found, directory = _latest_round(plan.checkpoint_dir), plan.checkpoint_dir
         _say(f"--resume {directory} resumes from round {found}" if found else f"{directory} has no checkpoint yet")
     return code
 

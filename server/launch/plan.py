@@ -26,7 +26,7 @@ from kvstore.shared_types import Role
 
 START = 30.0
 JOIN_TIMEOUT = "900"
-"""Seconds in which people start the workers elsewhere, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
+"""Seconds in which users start the remote workers, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
 _OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway")
 _OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
@@ -48,18 +48,18 @@ def new_job() -> str:
 class Plan:
     """One launch on this machine.
 
-    command: program and arguments of every worker. The options of `gradkv launch` tell of `workers`, `servers`,
-        `elsewhere`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
-    initial: how many workers an elastic job starts with; 0 for other jobs. `workers` and `elsewhere` then count slots.
+    command: program and arguments of every worker. The options of `gradkv launch` explain `workers`, `servers`,
+        `remote_workers`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
+    initial: how many workers an elastic job starts with, else 0. `workers` and `remote_workers` then count slots.
     host, port: where the scheduler listens; port 0 lets the system choose.
     public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
     gpus: those of this machine, and how many each worker gets.
     notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
-    drain: seconds that servers and scheduler get to end by themselves after the last worker; longer than the scheduler
+    drain: seconds that servers and scheduler get to exit on their own after the last worker; longer than the scheduler
         waits for servers to leave.
-    patience: seconds between SIGTERM and SIGKILL.
-    start_timeout: seconds that the scheduler gets to tell its address.
+    kill_after: seconds between SIGTERM and SIGKILL.
+    start_timeout: seconds that the scheduler gets to report its address.
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
@@ -72,7 +72,7 @@ class Plan:
     command: tuple[str, ...]
     workers: int
     servers: int
-    elsewhere: int = 0
+    remote_workers: int = 0
     initial: int = 0
     gossip: bool = False
     min_workers: int = 0
@@ -88,7 +88,7 @@ class Plan:
     grace: float = Config().timeout
     notice: float = 0.0
     drain: float = 8.0
-    patience: float = 5.0
+    kill_after: float = 5.0
     start_timeout: float = START
     prefixed: bool = True
     dashboard: int | None = None
@@ -111,10 +111,10 @@ class Plan:
                 "but a gossip job always continues without failed workers",
             ),
             ("min_workers", self.min_workers > self.workers, f"but the job has {workers}"),
-            ("elsewhere", self.elsewhere > self.workers, f"but the job has {workers}"),
+            ("remote_workers", self.remote_workers > self.workers, f"but the job has {workers}"),
         ):
             if is_wrong:
-                raise ConfigError(f"{name.replace('elsewhere', 'remote_workers')} is {getattr(self, name)}, {text}")
+                raise ConfigError(f"{name} is {getattr(self, name)}, {text}")
         for variable in (*self.env, *self.worker_env, *self.server_env):
             if variable in SET_BY_LAUNCHER:
                 raise ConfigError(f"{variable} is set by the launcher for each process")
@@ -123,7 +123,7 @@ class Plan:
         if not self.command:
             raise ConfigError("no worker command was given. Example: gradkv launch -n 2 -s 1 -- python train.py")
         path = {**self.env, **self.worker_env}.get("PATH", os.environ.get("PATH"))
-        if self._here and shutil.which(self.command[0], path=path) is None:
+        if self.local_workers and shutil.which(self.command[0], path=path) is None:
             program = " ".join(self.command)
             hint = f": did you mean `python {program}`?" if self.command[0].endswith(".py") else ""
             raise ConfigError(f"command {self.command[0]!r} was not found, or is not executable{hint}")
@@ -132,7 +132,14 @@ class Plan:
     def others(self) -> list[Process]:
         """All processes but the scheduler, in the order in which they start."""
         servers = [Process(Role.SERVER, rank) for rank in (self.share.servers if self.share else range(self.servers))]
-        return servers + [Process(Role.WORKER, rank) for rank in range(self._here)]
+        return servers + [Process(Role.WORKER, rank) for rank in range(self.local_workers)]
+
+    @property
+    def local_workers(self) -> int:
+        """How many workers the supervisor starts on this machine. They have the lowest ranks."""
+        if self.share is not None:
+            return 0
+        return self.workers - self.remote_workers
 
     @property
     def has_scheduler(self) -> bool:
@@ -147,21 +154,21 @@ class Plan:
     @property
     def awaited(self) -> int:
         """How many remote workers the start needs."""
-        return self.initial - self._here if self.is_elastic else self.elsewhere
+        return self.initial - self.local_workers if self.is_elastic else self.remote_workers
 
     @property
-    def outlasts(self) -> bool:
-        """Whether the job goes on without workers that failed."""
+    def tolerates_lost_workers(self) -> bool:
+        """Whether the job continues without workers that failed."""
         return self.gossip or self.is_elastic or self.min_workers > 0 or self.restarts > 0
 
     @property
-    def snapshots(self) -> str:
-        """The folder in which servers write snapshots; '' if they do not."""
+    def checkpoint_dir(self) -> str:
+        """The directory in which servers write checkpoints; '' if they do not."""
         return self.env.get(ENVIRONMENT["snapshot_dir"], "")
 
     @property
     def summary(self) -> str:
-        started = ((self._here, "worker"), (len(self.others) - self._here, "server"))
+        started = ((self.local_workers, "worker"), (len(self.others) - self.local_workers, "server"))
         return f"starting {' and '.join(counted(number, what) for number, what in started if number) or 'the job'}"
 
     def argv(self, process: Process) -> list[str]:
@@ -178,27 +185,36 @@ class Plan:
         passed_on = {name: value for name, value in inherited.items() if name not in SET_BY_LAUNCHER}
         if process.role is Role.WORKER:
             extra = {**self.worker_env, **environment_of(local_rank=process.rank)}
-            extra |= self.gpus.of_worker(process.rank) if self._here else {}
+            extra |= self.gpus.of_worker(process.rank) if self.local_workers else {}
         else:
             extra = {**self.gpus.of_server(), **(self.server_env if process.role is Role.SERVER else {})}
         job = environment_of(
-            role=process.role, root_uri=self.host, root_port=root_port, num_workers=self.workers,
-            num_servers=self.servers, job=self.job, remote_workers=self.elsewhere or None,
-            min_workers=max(self.min_workers, 1) if self.outlasts and not self.gossip else None,
-            max_workers=self.workers if self.is_elastic else None, initial_workers=self.initial or None,
-        )  # fmt: skip
+            role=process.role,
+            root_uri=self.host,
+            root_port=root_port,
+            num_workers=self.workers,
+            num_servers=self.servers,
+            job=self.job,
+            remote_workers=self.remote_workers or None,
+        )
+        if self.tolerates_lost_workers and not self.gossip:
+            job |= environment_of(min_workers=max(self.min_workers, 1))
+        if self.is_elastic:
+            job |= environment_of(max_workers=self.workers, initial_workers=self.initial)
         if process.role is not Role.SCHEDULER:
             job |= environment_of(**{f"{process.role}_id": process.rank})
         else:
             job |= {HANDED_OVER: self.page.text} if self.page else environment_of(dashboard="off")
         defaults = {**MALLOC_ENVIRONMENT, "PYTHONUNBUFFERED": "1"}
         if process.role is Role.WORKER:
-            defaults.update(thread_limits(self._here))
-        if self.elsewhere:
+            defaults.update(thread_limits(self.local_workers))
+        if self.remote_workers:
             defaults[ENVIRONMENT["join_timeout"]] = JOIN_TIMEOUT
         given = {**defaults, **passed_on, **self.env, **extra}
         given.pop(ENVIRONMENT["remote_workers"], None)
-        return (self._behind_gateway(process, given) if self.elsewhere else given) | job
+        if self.remote_workers:
+            given = self._behind_gateway(process, given)
+        return given | job
 
     def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
         """Keep a local process on loopback. Gossip workers are the exception, since their peers connect directly."""
@@ -230,15 +246,10 @@ class Plan:
 
     def remark(self, inherited: Mapping[str, str]) -> str:
         """Return what users should know about the workers' environment; '' if it is as they set it."""
-        name, chosen = THREADS[0], thread_limits(self._here)
+        name, chosen = THREADS[0], thread_limits(self.local_workers)
         if name not in chosen or name in {**inherited, **self.env, **self.worker_env}:
             return ""
         return f"each worker uses {counted(int(chosen[name]), 'thread')}; set {name} to change this"
-
-    @property
-    def _here(self) -> int:
-        """How many workers are started on this machine."""
-        return 0 if self.share else self.workers - self.elsewhere
 
 
 def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any) -> Plan:

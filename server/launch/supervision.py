@@ -1,466 +1,416 @@
-"""What the supervisor does when its processes end, when it is interrupted and when time passes. Pure.
+"""The phases of one job under its supervisor, as processes exit, signals arrive and time passes. A state machine.
 
-    STARTING     only the scheduler runs; it has not told its address yet
-    RUNNING      all run
-    LEAVING      every worker ended well; servers and scheduler have `drain` seconds to end by themselves
-    GRACE        one failed, or a signal came; the workers have `grace` seconds to see it, to save and to end
-    OVER         what still runs is to be ended
+    STARTING     only the scheduler runs, and has not reported its address yet
+    RUNNING      all processes have been started
+    DRAINING     the local workers have exited; the scheduler and servers exit once the remote ones have finished too
+    GRACE        a process failed, or a signal arrived; the workers have `grace` seconds to notice, save and exit
+    OVER         the remaining processes are to be terminated
 
-Every end of a process is reported to the scheduler at once, which then need not wait for missed heartbeats. For one
-that had left in good order this changes nothing.
-
-A job that `outlasts` its workers goes on when one fails, until all have ended; the exit code still tells. Or another
-process takes the place of the one that failed, `restarts` times in all; then that was no failure.
-
-When a process is lost that no other can replace, a job whose servers write snapshots is ended at once, and the launcher
-starts all of it again from the last snapshot. That is one of the `restarts` too. The job is also started again, even
-without snapshots, when the scheduler says that a lost worker cannot be replaced (`MUST_RESTART`).
-
-The scheduler of a job with servers can be replaced, since the new one learns its state from the servers and workers.
-
-An elastic job ends when its scheduler does. Workers that it lost on the way do not count for the exit code.
-
-A worker that had left the job in good order, and failed while it ended, is missed by nobody: only the exit code tells.
-
-Where the workers belong to torchrun, Slurm or Ray (`Plan.share`), only the scheduler is replaced. The loss of a server
-fails the workers, and it is their launcher that starts the job again.
+The scheduler's roster says who is in the job (`roster_view`). This keeps only what the scheduler cannot know: which
+processes run here, and how processes have exited. `restart_policy` decides what follows from a failure.
 """
 
 from __future__ import annotations
 
 import math
 import signal
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 
-from kvstore.network.messages import Exited, ProcessStatus
+from kvstore.network.messages import Exited, Status
 from kvstore.runtime.roster import SlotState
+from kvstore.server.launch.exits import Exit, describe_loss, shell_code
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.restart_policy import (
+    ALL_LOST,
+    Continue,
+    Decision,
+    Replace,
+    RestartJob,
+    RestartPolicy,
+    Situation,
+    StopJob,
+)
+from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.process import STOPPED
 from kvstore.server.scheduler.process import listed
-from kvstore.shared_types import MUST_RESTART, Role
+from kvstore.shared_types import Role
 
-WRONG_SETTINGS = 2
-"""Exit code of a server or scheduler that did not like its options or settings: another one would not either."""
-ALL_LOST = "all workers were lost"
-TOO_FEW = "too few workers were left, and none joined in time"
-QUIET = 3.0
-"""Seconds that workers may take to end after a failure or a signal before people are told who is waited for."""
+SCHEDULER = Process(Role.SCHEDULER, 0)
+EXPLAIN_AFTER = 3.0
+"""Seconds of the grace period after which a message names the workers that have not exited."""
 
 
 class Phase(Enum):
-    """Where a launch stands; see the module's text."""
+    """See the module's docstring."""
 
     STARTING = auto()
     RUNNING = auto()
-    LEAVING = auto()
+    DRAINING = auto()
     GRACE = auto()
     OVER = auto()
 
 
 @dataclass(frozen=True)
 class Signal:
-    """Send a signal to the workers and what they have started."""
+    """Send a signal to the workers and their descendants."""
 
     number: int
 
 
 @dataclass(frozen=True)
 class Say:
-    """A line for people, on standard error."""
+    """Write a line for the user to standard error."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Restart:
-    """Start another process in place of one that failed."""
+    """Start another process in place of the one that has exited, on the same machine."""
 
-    process: Process
-
-
-Action = Exited | Signal | Say | Restart  # `Exited` is for the scheduler
+    exit: Exit
 
 
-def ended(process: Process, code: int) -> str:
-    """Return 'worker 1 exited with code 3' or 'server 0 was killed by SIGKILL'."""
-    return f"{process} {_how_ended(code)}"
+@dataclass(frozen=True)
+class Dismiss:
+    """Let the `join` of a remote worker that has exited exit too."""
+
+    exit: Exit
 
 
-def _how_ended(code: int) -> str:
-    if code >= 0:
-        return f"exited with code {code}"
-    known = -code in list(signal.Signals)
-    return f"was killed by {signal.Signals(-code).name if known else f'signal {-code}'}"
+Action = Exited | Signal | Say | Restart | Dismiss  # `Exited` is sent to the scheduler
 
 
-@dataclass
 class Supervision:
-    """The decisions of one launch. All times are seconds; `now` is monotonic.
+    """The decisions for one job. A restarted job gets a new `Supervision`. Times are monotonic seconds.
 
-    restarts: how many are left.
-    exit_code: that of the first process that failed (128 + number for a signal), or of the launcher's own failure or
-        interruption; `verdict` names it. Both are final once `phase` is OVER.
-    advice: is appended to the verdict, and names the options with which the job would have survived.
-    again: the job is to start again from its last snapshot.
-    kills: the user has interrupted twice, so processes are killed without waiting.
-    first_loss: of a job that goes on: which process failed first, and its exit code.
-    replaced: when workers were replaced.
-    guests: how many workers are known to run on other machines.
-    finished: the ranks of remote workers that took part and exited with code 0.
-    departed: the ranks that workers of an elastic job have given up.
-    guests_ended: the launcher started all remote workers itself, and none is left.
-    outcome: the `SlotState` of each worker, once the scheduler has ended because none is in the job any more.
-    lost_servers: those that the scheduler has given up. They may still run, behind a link that carries nothing.
-    lost_workers: the host of each worker that the scheduler had given up while the job ran, by rank.
-    cut_short: the job did not run to its end, so workers on other machines have to be stopped too.
+    Attributes:
+        roster: the scheduler's, as of its latest answer.
+        roster_before_stop: the same until the job is stopped. It lacks the workers that are lost because of the stop.
+        alive: the processes that run on this machine.
+        exit_code: that of the first process that failed (128 + n for signal n), or of the launcher's own failure or
+            interruption. `verdict` explains it. Both are final once the phase is OVER.
+        closing_message: the verdict with its advice, if it is to be shown after the processes' last output.
+        is_stopped: the job did not run to its end, so remote workers have to be stopped too.
+        restarts_job: the job is to start again from its last checkpoint.
+        is_interrupted: a signal has stopped the job.
+        kills: the remaining processes are to be killed at once, without a SIGTERM first.
     """
 
-    plan: Plan
-    restarts: int = 0
-    phase: Phase = Phase.STARTING
-    exit_code: int = 0
-    verdict: str = ""
-    advice: str = ""
-    again: bool = False
-    interrupted: bool = False
-    kills: bool = False
-    alive: list[Process] = field(default_factory=list)
-    first_loss: tuple[str, int] | None = None
-    replaced: list[float] = field(default_factory=list)
-    guests: int = 0
-    finished: set[int] = field(default_factory=set)
-    departed: set[int] = field(default_factory=set)
-    guests_ended: bool = False
-    outcome: dict[int, str] | None = None
-    lost_servers: list[Process] = field(default_factory=list)
-    lost_workers: dict[int, str] = field(default_factory=dict)
-    cut_short: bool = False
-    _causes: dict[int, str] = field(default_factory=dict)  # how workers ended that were not replaced, by rank
-    _deadline: float = math.inf
-    _silent_until: float = math.inf  # when to tell the user which workers are still awaited; see `QUIET`
+    def __init__(self, plan: Plan, restarts_left: int, remote: RemoteWorkers) -> None:
+        self.plan = plan
+        self.policy = RestartPolicy(plan, restarts_left)
+        self.remote = remote
+        self.phase = Phase.STARTING
+        self.roster = RosterView()
+        self.roster_before_stop = self.roster
+        self.alive: list[Process] = []
+        self.exit_code = 0
+        self.verdict = ""
+        self.closing_message = ""
+        self.is_stopped = False
+        self.restarts_job = False
+        self.is_interrupted = False
+        self.kills = False
+        self._exits: list[Exit] = []  # of the processes that were not replaced
+        self._first_failure: tuple[str, int] | None = None  # verdict and exit code, of a job that continued
+        self._deadline = math.inf  # of the current phase
+        self._explain_at = math.inf
+
+    # --- events ------------------------------------------------------------------------------------------------------
 
     def started(self, process: Process, now: float) -> None:
         self.alive.append(process)
-        if self.phase is Phase.STARTING and process.role is Role.SCHEDULER:
+        if self.phase is Phase.STARTING and process == SCHEDULER:
             self._deadline = now + self.plan.start_timeout
 
-    def running(self) -> None:
+    def all_started(self) -> None:
         if self.phase is Phase.STARTING:
             self._enter(Phase.RUNNING)
 
-    def exited(
-        self, process: Process, code: int, now: float, suspended: Sequence[Process] = (), left: bool = False
-    ) -> list[Action]:
-        """A process ended with `code` (below 0: by that signal).
+    def update_roster(self, status: Status | None) -> None:
+        """Take the scheduler's answer to a request for its status; None if it did not answer."""
+        self.roster = self.roster.updated(status)
+        if not self.is_stopped:
+            self.roster_before_stop = self.roster
 
-        Args:
-            suspended: those that live but stand still, by SIGSTOP or in a debugger. A process that fails for lack
-                of them is not to blame.
-            left: it was a worker, and had left the job in good order.
-        """
-        self.alive.remove(process)
-        early = self.phase is Phase.STARTING
-        listening = not early and (self._scheduler_runs or not self.plan.has_scheduler)
-        actions: list[Action] = []
-        gave_up = process.role is Role.SCHEDULER and self._scheduler_gave_up()
-        if self.phase not in (Phase.GRACE, Phase.OVER) and (code or early or gave_up):
-            actions = self._judge(process, code, now, suspended, left)
-        elif self.plan.share and self.phase is Phase.RUNNING and process.role is Role.SCHEDULER:
-            self._enter(Phase.LEAVING, now + self.plan.drain)
-        if process.role is Role.WORKER and Restart(process) not in actions:
-            self._causes[process.rank] = _how_ended(code)
-        if listening and not self.again:
-            replaced = Restart(process) in actions
-            actions.insert(0, Exited(role=process.role, rank=process.rank, code=code, replaced=replaced))
+    def exited(self, exit: Exit, now: float, suspended: Sequence[Process] = ()) -> list[Action]:
+        """A process has exited, here or on another machine. `suspended`: see `Situation`."""
+        process = exit.process
+        if exit.is_withdrawal:
+            self._exits.append(exit)
+            if exit.vacates:
+                return [Exited(role=process.role, rank=process.rank, code=0, vacates=True)]
+            return []
+        if not exit.is_remote:
+            self.alive.remove(process)
+        is_reported = self._is_reported(exit)  # the decision may change the phase
+        took_part = not exit.is_remote or self.policy.took_part(process.rank, self.roster)
+
+        decision = self._decide(exit, now, suspended)
+        actions = self._carry_out(decision, exit, now)
+        is_replaced = isinstance(decision, Replace)
+        if is_reported and not self.restarts_job:
+            actions.insert(0, Exited(role=process.role, rank=process.rank, code=exit.code, replaced=is_replaced))
+        if not is_replaced:
+            if took_part or exit.code != 0:  # see `finished_ranks`
+                self._exits.append(exit)
+            if exit.is_remote and not self._needs_join(exit):
+                actions.append(Dismiss(exit))
         return actions + self.tick(now)
 
-    @property
-    def _scheduler_runs(self) -> bool:
-        return any(process.role is Role.SCHEDULER for process in self.alive)
-
-    def _scheduler_gave_up(self) -> bool:
-        """Whether it has ended for lack of processes that it could not reach, before any worker was done."""
-        waited_for_guests = bool(self.plan.elsewhere and self.plan.servers) and self.plan.outlasts
-        return self._all_workers_lost() and (bool(self.lost_servers) or waited_for_guests)
-
-    def _all_workers_lost(self) -> bool:
-        return bool(self.outcome and set(self.outcome.values()) <= {SlotState.LOST, SlotState.VACANT})
-
-    def failed_elsewhere(
-        self,
-        process: Process,
-        code: int,
-        now: float,
-        suspended: Sequence[Process] = (),
-        replaceable: bool = True,
-        was_cut_off: bool = False,
-    ) -> list[Action]:
-        """A worker on another machine failed. By itself, that does not end the job: people may start another one.
-
-        A worker that `was_cut_off` uses up no restart: one outage may hit more workers than the job has restarts.
-        """
-        actions: list[Action] = []
-        if self.phase in (Phase.RUNNING, Phase.LEAVING):
-            replaceable &= self.outcome is None
-            if replaceable and self._halts_the_job(process, code, suspended):
-                return self._judge(process, code, now, suspended, left=False)
-            text = f"{ended(process, code)} on its machine"
-            if replaceable and was_cut_off and (self.plan.restarts or self.plan.is_elastic):
-                actions = [Say(f"{text}, which stopped responding; restarting it"), Restart(process)]
-            elif replaceable and self.restarts:
-                actions = self._outlast(process, text, code, now)
-            else:
-                actions = [Say(text)]
-        if Restart(process) not in actions and not was_cut_off:
-            self._causes[process.rank] = _how_ended(code)
-        return [Exited(role=process.role, rank=process.rank, code=code, replaced=Restart(process) in actions), *actions]
-
-    def exited_before_start(self, process: Process, code: int, now: float) -> None:
-        """End an elastic job that cannot start, because one of the launcher's own workers has ended for good."""
-        if self.phase is not Phase.RUNNING or (code and self.restarts):
-            return
-        text = f"{ended(process, code)} before the job had started"
-        advice = "" if code else ". --max-workers is for scripts that create a store and use LocalSteps"
-        self._stop(text + advice, STOPPED - code if code < 0 else code or 1, now, 0.0)
-
-    def left_elsewhere(self, rank: int) -> list[Action]:
-        """A worker on another machine leaves an elastic job."""
-        self.departed.add(rank)
-        return [Exited(role=Role.WORKER, rank=rank, code=0, vacates=True)]
-
-    def hear_status(self, processes: Sequence[ProcessStatus]) -> None:
-        """Note whom the scheduler has given up. Workers that fail because the job is being stopped do not count."""
-        lost = [process for process in processes if process.state == SlotState.LOST]
-        self.lost_servers = [Process(process.role, process.rank) for process in lost if process.role is Role.SERVER]
-        if not self.cut_short:
-            self.lost_workers = {process.rank: process.host for process in lost if process.role is Role.WORKER}
-        for process in lost:
-            if process.failed and process.role is Role.WORKER:  # its exit code may come later, or too late
-                self._causes.setdefault(process.rank, "reported an error")
-
-    def note_interrupted(self, ranks: Iterable[int]) -> None:
-        self._causes |= dict.fromkeys(ranks, "was stopped on its machine")
-
-    @property
-    def losses(self) -> str:
-        """The last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
-        in_verdict = self.cut_short or len(self.lost_workers) == 1  # then it explains the local ones
-        first = self.plan.workers - self.plan.elsewhere if in_verdict or not self.plan.elsewhere else 0
-        named = [
-            f"worker {rank} on {host or 'an unknown host'}, which {self._causes.get(rank, 'stopped responding')}"
-            for rank, host in sorted(self.lost_workers.items())
-            if rank >= first
-        ]
-        return f"the job lost {'; '.join(named)}" if named else ""
-
-    def _judge(self, process: Process, code: int, now: float, suspended: Sequence[Process], left: bool) -> list[Action]:
-        """A process failed: replace it, go on without it, or end the job."""
-        early = self.phase is Phase.STARTING
-        text = ended(process, code) + (" before the job had started" if early else "")
-        if not (code or early):  # the scheduler gave up
-            if self.plan.is_elastic and not self.lost_servers:  # a restart would only wait for joiners again
-                self._stop(TOO_FEW, 1, now, self.plan.grace)
-                return []
-            text = ALL_LOST
-        if suspended and code > 0:
-            text = f"{', '.join(map(str, suspended))} was suspended by a signal; then {text}"
-        elif unreachable := [str(server) for server in self.lost_servers if server in self.alive]:
-            text = f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
-        if (process.role, code) == (Role.SCHEDULER, MUST_RESTART):
-            text = "a lost worker cannot be replaced"
-            if 0 in self.departed:  # leaving uses up no restart
-                self.again = True
-                self._stop("worker 0 left before the first round", 1, now, 0.0)
-                return [Say(f"{self.verdict}; restarting the job")]
-        exit_code = STOPPED - code if code < 0 else code or 1
-        is_over = self.outcome is not None and not (self.lost_servers and self._all_workers_lost())
-        if left or (process.role is Role.WORKER and is_over):  # nobody misses it
-            self.first_loss = self.first_loss or (text + " after it had left the job" * left, exit_code)
-            return []
-        halts = self._halts_the_job(process, code, suspended)
-        if halts and self.restarts and self._is_replaceable_scheduler(process, code):
-            return self._replace(process, text)
-        if halts:  # refund the restarts just spent on workers: they belong to this failure, which costs only one
-            self.restarts += sum(now - at <= QUIET or code == MUST_RESTART for at in self.replaced)
-        if self.plan.share is not None:
-            self._stop(text, exit_code, now, self.plan.grace + self.plan.notice)
-            return [Say(text + self._external_advice(process, code) * halts)]
-        if halts and self.restarts and (self.plan.snapshots or code == MUST_RESTART):
-            self.again, self.restarts = True, self.restarts - 1
-            self._stop(text, exit_code, now, 0.0)
-            return [Say(f"{text}; restarting the job")]
-        if self.plan.outlasts and process.role is Role.WORKER and not early and not self.lost_servers:
-            return self._outlast(process, text, exit_code, now)
-        self.advice = self._advice(process, code) if halts else ""
-        self._stop(text, exit_code, now, self.plan.grace + self.plan.notice * (process.role is Role.SCHEDULER))
-        return []
-
-    def _halts_the_job(self, process: Process, code: int, suspended: Sequence[Process]) -> bool:
-        """Whether a running job has lost a server, the scheduler, or its last worker, which was killed."""
-        lost = (process, *self.lost_servers, *(suspended if code > 0 else ()))
-        service_lost = any(other.role is not Role.WORKER for other in lost) and code != WRONG_SETTINGS
-        return self.phase is Phase.RUNNING and (service_lost or (code < 0 and not self._others_train()))
-
-    def _is_replaceable_scheduler(self, process: Process, code: int) -> bool:
-        """Whether it is the scheduler of a job with servers, and a replacement would not end for the same reason."""
-        has_servers = any(other.role is Role.SERVER for other in self.alive)
-        return process.role is Role.SCHEDULER and has_servers and code not in (0, MUST_RESTART, WRONG_SETTINGS)
-
-    @property
-    def _used_up(self) -> str:
-        """A sentence to append if the job had restarts and has none left; else ''."""
-        allowed, left = self.plan.restarts, self.restarts
-        return f". The job has used up --max-restarts {allowed}" if allowed and not left else ""
-
-    def _advice(self, process: Process, code: int) -> str:
-        if self.plan.gossip:
-            return ""  # a gossip job has no snapshots: each worker holds a whole model
-        if self._used_up:
-            return self._used_up
-        if process.role is Role.SCHEDULER and code not in (0, MUST_RESTART):
-            return ". With --max-restarts N, it is replaced while training continues"
-        if self.plan.snapshots:
-            return ". With --max-restarts N, the job resumes from its last checkpoint automatically"
-        return ". With --checkpoint-dir DIR and --max-restarts N, the job resumes from its last checkpoint"
-
-    def _external_advice(self, process: Process, code: int) -> str:
-        if self.plan.gossip:
-            return ""
-        if process.role is Role.SCHEDULER and code not in (0, MUST_RESTART):
-            used_up = f". It has been replaced {self.plan.restarts} times" if self.plan.restarts else ""
-            return used_up or ". With KVSTORE_MAX_RESTARTS=N, it is replaced while training continues"
-        if self.plan.snapshots:
-            return "; the job will resume from its last checkpoint when its workers are restarted"
-        return ". With KVSTORE_CHECKPOINT_DIR=DIR, restarted workers resume from the last checkpoint"
-
-    def _outlast(self, process: Process, text: str, exit_code: int, now: float) -> list[Action]:
-        """Replace a failed worker, or go on without it, or end the job if too few are left."""
-        others_train, least = self._others_train(), self.plan.min_workers
-        if self.restarts and others_train:
-            self.replaced.append(now)
-            return self._replace(process, text)
-        if others_train and len(self.workers) + self.plan.elsewhere < least:
-            self.advice = self._used_up
-            self._stop(f"{text}; fewer than {least} workers are left", exit_code, now, self.plan.grace)
-            return []
-        if not self.plan.is_elastic:
-            self.first_loss = self.first_loss or (text, exit_code)
-        sequel = "the others continue" if self.workers or self.guests else "waiting for workers on other machines"
-        return [Say(f"{text}; {sequel}{self._used_up}")] if others_train else []
-
-    def _replace(self, process: Process, text: str) -> list[Action]:
-        self.restarts -= 1
-        return [Say(f"{text}; starting a replacement"), Restart(process)]
-
     def signalled(self, number: int, now: float) -> list[Action]:
-        """Pass a signal that the launcher got on to the workers. Where they are to end already, end the job at once."""
+        """Pass the launcher's signal on to the workers. If they are being stopped already, end the job at once."""
         if self.plan.share is not None:
             return self.abandoned(number)
         if self.phase is Phase.GRACE:
-            self.kills = self.interrupted
             self._end()
-            return [Say("killing the job")] if self.kills else []
-        if self.phase is Phase.OVER and not self.again:
+            if self.is_interrupted:  # for the second time
+                self.kills = True
+                return [Say("killing the job")]
             return []
-        self.interrupted, self.again = True, False
-        self.verdict, self.exit_code = f"stopped by {signal.Signals(number).name}", STOPPED + number
+        if self.phase is Phase.OVER and not self.restarts_job:
+            return []
+        self.is_interrupted = True
+        self.restarts_job = False
+        self._set_verdict(f"stopped by {signal.Signals(number).name}", STOPPED + number)
         if self.phase is Phase.OVER:
             return []
         self._enter_grace(now, self.plan.grace)
-        return [Signal(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM), *self.tick(now)]
+        if number != signal.SIGINT:
+            number = signal.SIGTERM
+        return [Signal(number), *self.tick(now)]
 
     def abandoned(self, number: int) -> list[Action]:
         """End the job at once, by this signal, because the adapter asks for it or has died.
 
-        The scheduler is told first, so that workers on other machines fail without waiting for a timeout.
+        The servers are reported first, so that workers on other machines fail without waiting for a timeout.
         """
         if self.phase is Phase.OVER:
             return []
-        self.kills, self.exit_code = number == signal.SIGKILL, self.exit_code or STOPPED + number
+        self.kills = number == signal.SIGKILL
+        self.exit_code = self.exit_code or STOPPED + number
         self._enter(Phase.OVER)
         servers = [process for process in self.alive if process.role is Role.SERVER]
         return [Exited(role=server.role, rank=server.rank, code=-number) for server in servers]
 
-    @property
-    def takes_workers(self) -> bool:
-        """Whether a replacement worker can still join this job."""
-        return self.phase is Phase.RUNNING and not self.lost_servers and self.outcome is None
-
-    def failed(self, text: str, now: float, code: int = 1) -> list[Action]:
-        """End the job because the launcher itself cannot continue."""
+    def fail(self, text: str, now: float, code: int = 1) -> list[Action]:
+        """Stop the job because the launcher itself cannot continue."""
         if not self.verdict:
-            self._stop(text, code, now, self.plan.grace)
+            self._set_verdict(text, code)
+            self._enter_grace(now, self.plan.grace)
         return self.tick(now)
+
+    def fail_at_end(self, text: str, code: int) -> None:
+        """Let the job continue, but fail the launch afterwards. The first such failure counts."""
+        if self._first_failure is None:
+            self._first_failure = text, code
 
     def tick(self, now: float) -> list[Action]:
         """Enter the next phase if the processes and the time allow."""
-        late = now >= self._deadline
-        match self.phase:
-            case _ if not self.alive:
-                self._end()
-            case Phase.STARTING if late:
-                text = f"the scheduler did not start within {self.plan.start_timeout:g} s (KVSTORE_JOIN_TIMEOUT)"
-                self._stop(text, 1, now, 0.0)
-                self._end()
-            case Phase.RUNNING if self.plan.share is not None:
-                pass  # only the scheduler knows when the workers have left, and then it ends
-            case Phase.GRACE if self.plan.share is not None:
-                if late:
-                    self._end()
-            case Phase.RUNNING | Phase.LEAVING if self._all_finished and self._deadline == math.inf:
-                self._enter(Phase.LEAVING, now + self.plan.drain)  # a scheduler that was just replaced may not know
-            case Phase.RUNNING if self.plan.is_elastic:
-                pass  # joiners may carry on without the launcher's own workers
-            case Phase.RUNNING if not self.workers and self.plan.elsewhere < self.plan.workers:
-                # Those elsewhere are done when the scheduler says so.
-                self._enter(Phase.LEAVING, math.inf if self.plan.elsewhere else now + self.plan.drain)
-            case Phase.LEAVING if late:
-                self._end()
-                return [
-                    Say(f"all workers have exited; stopping the remaining processes: {', '.join(map(str, self.alive))}")
-                ]
-            case Phase.GRACE if late or not (self.workers or self.guests):
-                self._end()
-            case Phase.GRACE if now >= self._silent_until:
-                self._silent_until = math.inf
-                ranks = listed([process.rank for process in self.workers])
-                who = f"worker {ranks}" if ranks else "the workers on other machines"
-                left = f"up to {self._deadline - now:.0f} s more for {who} to exit"
-                return [Say(f"{self.verdict}; waiting {left}. Ctrl-C ends the job now")]
+        if not self.alive:
+            self._end()
+        elif self.phase is Phase.STARTING:
+            self._tick_starting(now)
+        elif self.phase is Phase.RUNNING:
+            self._tick_running(now)
+        elif self.phase is Phase.DRAINING:
+            return self._tick_draining(now)
+        elif self.phase is Phase.GRACE:
+            return self._tick_grace(now)
         return []
 
-    @property
-    def _all_finished(self) -> bool:
-        """Whether no worker runs, and no remote one is expected. A gossip job takes any number from `join`."""
-        if self.plan.is_elastic:
-            return self.outcome is not None and not self.workers
-        are_done = self.guests_ended or (0 < self.plan.elsewhere == len(self.finished) and not self.plan.gossip)
-        return are_done and not (self.workers or self.guests)
-
-    def _others_train(self) -> bool:
-        return bool(self.workers or self.plan.elsewhere)
+    # --- derived from the roster and the processes -------------------------------------------------------------------
 
     @property
-    def workers(self) -> tuple[Process, ...]:
-        return tuple(process for process in self.alive if process.role is Role.WORKER)
+    def local_workers(self) -> list[Process]:
+        return [process for process in self.alive if process.role is Role.WORKER]
 
-    def _stop(self, text: str, code: int, now: float, grace: float) -> None:
-        self.verdict, self.exit_code = text, code
-        self._enter_grace(now, grace)
+    @property
+    def takes_workers(self) -> bool:
+        """Whether a replacement worker can still join this job."""
+        return self.phase is Phase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
+
+    @property
+    def finished_ranks(self) -> set[int]:
+        """The remote workers that took part and exited with code 0. A replacement scheduler may have missed them."""
+        clean = [exit for exit in self._exits if exit.is_remote and exit.code == 0]
+        return {exit.process.rank for exit in clean if not exit.is_withdrawal}
+
+    def closed_ranks(self) -> set[int]:
+        """Return the ranks that a waiting `join` cannot get, even if no other `join` has them."""
+        plan, roster = self.plan, self.roster_before_stop
+        if roster.has_started and not plan.tolerates_lost_workers:
+            return set(range(plan.workers))
+        if plan.is_elastic and self.takes_workers:
+            closed = {worker.rank for worker in self.local_workers}
+        else:
+            closed = set(range(plan.local_workers))
+        if not plan.gossip:
+            closed.update(roster.workers(SlotState.LEFT))
+        return closed
+
+    def describe_losses(self) -> str:
+        """Return the last line of a job with remote workers, whose own output is not shown here; '' if it lost none."""
+        lost = self.roster_before_stop.workers(SlotState.LOST)
+        if self.is_stopped or len(lost) == 1:  # the verdict then explains the local workers
+            lost = {rank: slot for rank, slot in lost.items() if rank >= self.plan.local_workers}
+        if not lost:
+            return ""
+        losses = [describe_loss(lost[rank], self._exits) for rank in sorted(lost)]
+        return f"the job lost {'; '.join(losses)}"
+
+    # --- exits -------------------------------------------------------------------------------------------------------
+
+    def _decide(self, exit: Exit, now: float, suspended: Sequence[Process]) -> Decision:
+        if self.phase is Phase.STARTING:
+            return self.policy.stop(exit, f"{exit} before the job had started")
+        if self.phase in (Phase.GRACE, Phase.OVER):
+            return Continue()  # the first failure counts
+        situation = Situation(
+            now=now,
+            roster=self.roster,
+            alive=self.alive,
+            suspended=suspended,
+            remote_workers_run=self.remote.running > 0,
+            is_draining=self.phase is Phase.DRAINING,
+            worker_0_vacated=any(earlier.vacates and earlier.process.rank == 0 for earlier in self._exits),
+        )
+        return self.policy.decide(exit, situation)
+
+    def _carry_out(self, decision: Decision, exit: Exit, now: float) -> list[Action]:
+        exit_code = shell_code(exit.code) or 1
+        match decision:
+            case Continue(message, failure):
+                if failure:
+                    self.fail_at_end(failure, exit_code)
+                if message:
+                    return [Say(message)]
+            case Replace(message):
+                return [Say(message), Restart(exit)]
+            case RestartJob(reason):
+                self.restarts_job = True
+                self.verdict, self.exit_code = reason, exit_code
+                self._enter_grace(now, 0.0)
+                return [Say(f"{reason}; restarting the job")]
+            case StopJob(reason, grace, advice):
+                self.verdict, self.exit_code = reason, exit_code
+                self._enter_grace(now, grace)
+                if self.plan.share is not None:  # the workers' launcher may kill this process before the job's end
+                    return [Say(reason + advice)]
+                self.closing_message = reason + advice
+        return []
+
+    def _is_reported(self, exit: Exit) -> bool:
+        """Return whether to report an exit to the scheduler, which then need not wait for missed heartbeats."""
+        if self.phase is Phase.STARTING or (self.plan.has_scheduler and SCHEDULER not in self.alive):
+            return False
+        if not exit.is_remote:
+            return True
+        # The report of a clean exit could overtake the worker's own `Leave`, which takes another connection. And an
+        # additional worker of a gossip job has a rank there that we do not know.
+        return exit.code != 0 and exit.process.rank < self.plan.workers
+
+    def _needs_join(self, exit: Exit) -> bool:
+        """Return whether the `join` of a worker that is not replaced has to stay."""
+        if self.is_stopped:
+            return True  # it gets the launcher's exit code, or its place in the restarted job
+        has_finished = exit.code == 0 and self.roster.state_of(exit.process.rank) == SlotState.LEFT
+        may_restart_with_it = self.policy.restarts_left > 0 and not self.plan.is_elastic
+        return has_finished and may_restart_with_it
+
+    # --- phases ------------------------------------------------------------------------------------------------------
+
+    def _tick_starting(self, now: float) -> None:
+        if now >= self._deadline:
+            limit = self.plan.start_timeout
+            self._set_verdict(f"the scheduler did not start within {limit:g} s (KVSTORE_JOIN_TIMEOUT)", 1)
+            self.is_stopped = True
+            self._end()
+
+    def _tick_running(self, now: float) -> None:
+        plan = self.plan
+        if plan.share is not None:
+            # Only the scheduler knows when another launcher's workers have left, and then it exits.
+            if any(exit.process == SCHEDULER for exit in self._exits):
+                self._enter(Phase.DRAINING, now + plan.drain)
+            return
+        if self._all_workers_finished():
+            self._enter(Phase.DRAINING, now + plan.drain)
+            return
+        if plan.is_elastic or self.local_workers or not plan.local_workers:
+            return  # joiners may continue without the local workers
+        if plan.remote_workers:
+            self._enter(Phase.DRAINING)  # the deadline is set when they have finished too
+        else:
+            self._enter(Phase.DRAINING, now + plan.drain)
+
+    def _tick_draining(self, now: float) -> list[Action]:
+        if self._deadline == math.inf and self._all_workers_finished():
+            self._deadline = now + self.plan.drain
+        elif now >= self._deadline:
+            self._end()
+            remaining = ", ".join(map(str, self.alive))
+            return [Say(f"all workers have exited; stopping the remaining processes: {remaining}")]
+        return []
+
+    def _tick_grace(self, now: float) -> list[Action]:
+        if now >= self._deadline:
+            self._end()
+            return []
+        if self.plan.share is not None:
+            return []  # another launcher's workers may still need the servers, to save
+        if not self.local_workers and not self.remote.running:
+            self._end()
+            return []
+        if now < self._explain_at:
+            return []
+        self._explain_at = math.inf
+        if self.local_workers:
+            awaited = f"worker {listed([worker.rank for worker in self.local_workers])}"
+        else:
+            awaited = "the workers on other machines"
+        seconds = self._deadline - now
+        return [
+            Say(f"{self.verdict}; waiting up to {seconds:.0f} s more for {awaited} to exit. Ctrl-C ends the job now")
+        ]
+
+    def _all_workers_finished(self) -> bool:
+        """Return whether a job with remote workers has no running worker, and expects none."""
+        plan = self.plan
+        if self.local_workers:
+            return False
+        if plan.is_elastic:
+            return self.roster.is_final
+        if self.remote.running:
+            return False
+        if not self.remote.expects_more:
+            return True
+        if plan.gossip or not plan.remote_workers:  # a gossip job takes any number of workers
+            return False
+        return len(self.finished_ranks) == plan.remote_workers
+
+    def _set_verdict(self, text: str, code: int) -> None:
+        self.verdict = text
+        self.closing_message = text
+        self.exit_code = code
 
     def _enter_grace(self, now: float, grace: float) -> None:
         self._enter(Phase.GRACE, now + grace)
-        self._silent_until, self.cut_short = now + QUIET, True
+        self._explain_at = now + EXPLAIN_AFTER
+        self.is_stopped = True
 
     def _end(self) -> None:
         self._enter(Phase.OVER)
-        if self.plan.elsewhere and self._all_workers_lost():
-            self.first_loss = self.first_loss or (ALL_LOST, 1)
-        if self.first_loss and not self.verdict:
-            self.verdict, self.exit_code = self.first_loss
+        if self.plan.remote_workers and self.roster.all_workers_lost:
+            self.fail_at_end(ALL_LOST, 1)
+        if self._first_failure is not None and not self.verdict:
+            self._set_verdict(*self._first_failure)
 
     def _enter(self, phase: Phase, deadline: float = math.inf) -> None:
-        self.phase, self._deadline = phase, deadline
+        self.phase = phase
+        self._deadline = deadline

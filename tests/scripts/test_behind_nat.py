@@ -44,7 +44,7 @@ def test_a_job_behind_two_routers_needs_one_port_and_loses_no_worker(moves):
         joined.expect(r"paused$")
         if moves:  # rank 0 is inside its second round, and every connection of rank 1 dies without notice
             execute(network.change_address(1, "10.77.0.200"))
-        joined.tell()
+        joined.press_enter()
         outputs = launcher.finish(), joined.finish()
         with inside(network.host(1)):
             assert traffic()[1] > 3 * 1_200_000, "the pushes must cross the link, not shared memory"

@@ -92,7 +92,7 @@ def _plan(program: str, *arguments: str, **settings: Any) -> Plan:
         "servers": 1,
         "grace": 0.3,
         "drain": 10.0,
-        "patience": 0.3,
+        "kill_after": 0.3,
         "scheduler": _stand_in("scheduler"),
         "server": _stand_in("server"),
         "job": secrets.token_hex(8),

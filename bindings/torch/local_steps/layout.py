@@ -34,10 +34,11 @@ from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
+from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.guard import REMOTE_MARK
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
-from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, find_adapter, separate_job
+from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")

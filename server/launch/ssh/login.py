@@ -1,4 +1,4 @@
-"""What the launcher tells ssh and the remote machine. Pure.
+"""What the launcher sends to ssh and the remote machine. Pure.
 
 The remote command is only `exec sh`, which every login shell understands. All else goes to standard input: a script
 that starts `remote.py`, the `Task` once that is `READY`, and then an empty line every `HEARTBEAT` seconds.

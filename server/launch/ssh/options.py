@@ -76,6 +76,6 @@ def _ssh_command(text: str) -> tuple[str, ...]:
 
 
 def _working_directory() -> str:
-    """Return the path as the user's shell shows it. Symbolic links may lead elsewhere on another machine."""
+    """Return the path as the user's shell shows it. Symbolic links may have other targets on another machine."""
     shown = Path(os.environ.get("PWD", ""))
     return str(shown if shown.is_absolute() and shown.resolve() == Path.cwd() else Path.cwd())

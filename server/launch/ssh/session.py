@@ -104,7 +104,7 @@ class Session:
             self.last_error = data.strip().rpartition(b"\n")[2].decode(errors="replace")
         if not self.has_task:
             *complete, self._unread[stream] = (data + b"\n" * has_ended).split(b"\n")
-            news = [line for line in complete if not self._hear(line.decode(errors="replace")) and line not in shown]
+            news = [line for line in complete if not self._parse(line.decode(errors="replace")) and line not in shown]
             shown.update(news)
             data = b"".join(line + b"\n" for line in news if line.strip())
         sink.write(lines.feed(data, time.monotonic()) + (lines.flush() if has_ended else b""))
@@ -113,7 +113,7 @@ class Session:
             del self._streams[stream]
             stream.close()
 
-    def _hear(self, line: str) -> bool:
+    def _parse(self, line: str) -> bool:
         """Take a line of the start-up; return whether it is only for the launcher."""
         if READY in line:  # it may follow the output of a login script
             self.is_ready, version = True, line.partition(READY)[2].strip()

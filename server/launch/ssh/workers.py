@@ -21,14 +21,16 @@ from kvstore.errors import KVStoreError
 from kvstore.launchers import guard
 from kvstore.network.messages import Exited
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.guests import Guests
+from kvstore.server.launch.children import TICK
+from kvstore.server.launch.exits import Exit, shell_code
 from kvstore.server.launch.output import Process, Sink
 from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.restart_policy import WRONG_SETTINGS
+from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.launch.ssh.hosts import Slot
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login, Task
 from kvstore.server.launch.ssh.session import Session
-from kvstore.server.launch.supervision import WRONG_SETTINGS, Action, Phase, Say, Signal, Supervision, ended
-from kvstore.server.launch.supervisor import TICK
+from kvstore.server.launch.supervision import Action, Phase, Say, Signal, Supervision
 from kvstore.server.launch.token import write_token
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.shared_types import Role
@@ -55,7 +57,7 @@ class _Worker:
 
 
 class SshWorkers:
-    """The remote workers of `gradkv launch -H`. They outlast restarts of the job.
+    """The remote workers of `gradkv launch -H`. Their sessions stay open when the job restarts.
 
     variables: for the workers, besides the job's settings.
     timeout, join_timeout: seconds for a login; seconds for prompts and for reconnecting.
@@ -68,7 +70,7 @@ class SshWorkers:
         self._login, self._variables = login, dict(variables)
         self._timeout, self._join_timeout = timeout, join_timeout
         self._sinks: Sequence[Sink] = ()
-        self._lost: set[int] = set()  # ranks that the scheduler has given up; a replacement may be on its way
+        self._roster = RosterView()  # for `close`, which is called after the job
         self._selector, self._mark = selectors.DefaultSelector(), new_job()
         try:
             self._guard = guard.Guard(self._mark)
@@ -91,37 +93,43 @@ class SshWorkers:
             if worker.session is None:
                 worker.due = 0.0
 
-    def look(self, supervision: Supervision, guests: Guests, now: float) -> list[Action]:
+    def poll(self, supervision: Supervision, now: float) -> list[Action]:
         """Start sessions that are due, and act on those that are ready or have ended."""
         actions: list[Action] = []
-        joined = {guest.rank for guest in guests.by_node.values()}
+        remote = supervision.remote
+        joined = {worker.rank for worker in remote.by_node.values()}
         for rank, worker in self._workers.items():
-            is_needed = supervision.phase in (Phase.RUNNING, Phase.LEAVING) and not worker.is_done
-            if (session := worker.session) is None:
+            is_needed = supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
+            session = worker.session
+            if session is None:
                 if is_needed and now >= worker.due and self._may_log_in(worker):
                     actions += self._start(worker, supervision, now)
-            elif (code := session.poll()) is not None:
+                continue
+            code = session.poll()
+            if code is not None:
                 worker.session = None
-                guests.give_up(rank)
-                if is_needed and rank not in supervision.finished:
+                remote.give_up(rank)
+                if is_needed and rank not in supervision.finished_ranks:
                     actions += self._ended(worker, session, code, supervision, now)
             elif session.has_task:
                 worker.has_joined |= rank in joined
             elif is_needed:
                 self._proceed(worker, session, supervision.plan, now)
-        self._lost = set(supervision.lost_workers)
-        supervision.guests_ended = all(worker.is_done for worker in self._workers.values())
+        self._roster = supervision.roster_before_stop
+        remote.expects_more = not all(worker.is_done for worker in self._workers.values())
         return actions
 
-    def dismissed(self, supervision: Supervision, rank: int, code: int, state: str | None, now: float) -> list[Action]:
-        """A worker has ended and is not restarted. `state`: its `SlotState` in the job."""
-        if (worker := self._workers.get(rank)) is None:
+    def dismissed(self, supervision: Supervision, exit: Exit, now: float) -> list[Action]:
+        """A worker has exited and is not restarted."""
+        rank = exit.process.rank
+        worker = self._workers.get(rank)
+        if worker is None:
             return []
-        worker.is_done, process = True, Process(Role.WORKER, rank)
-        if not code:
+        worker.is_done = True
+        if exit.code == 0:
             return []
-        text = ended(process, code).replace(str(process), str(worker.slot), 1)
-        return self._fail(worker, supervision, text, code, now, state)
+        text = f"{worker.slot} {exit.cause}"
+        return self._fail(worker, supervision, text, exit.code, now, supervision.roster.state_of(rank))
 
     def close(self, code: int) -> int:
         """End all sessions of a job that ended with `code`; return the launcher's exit code.
@@ -132,11 +140,12 @@ class SshWorkers:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
             sessions = [worker.session for worker in self._workers.values() if worker.session]
-            members = (worker for rank, worker in self._workers.items() if worker.has_joined and rank not in self._lost)
+            lost = self._roster.workers(SlotState.LOST)  # a replacement that came too late must not hold the launcher
+            members = [worker for rank, worker in self._workers.items() if worker.has_joined and rank not in lost]
             joined = [worker.session for worker in members if worker.session]
             try:
-                self._wait(joined, Plan.patience + HANG_UP if code else math.inf, caught)
-                codes = [_exit_code(session.poll() or 0) for session in joined]
+                self._wait(joined, Plan.kill_after + HANG_UP if code else math.inf, caught)
+                codes = [shell_code(session.poll() or 0) for session in joined]
                 code = code or (STOPPED + caught[0] if caught else next(filter(None, codes), 0))
                 for session in sessions:
                     session.hang_up()
@@ -170,7 +179,7 @@ class SshWorkers:
         try:
             session = Session(argv, environment, self._login.script, worker.prompts)
         except OSError as error:
-            return supervision.failed(f"cannot start {slot}: {error}", now)
+            return supervision.fail(f"cannot start {slot}: {error}", now)
         worker.session, worker.due, worker.prompts, worker.has_joined = session, math.inf, False, False
         session.show(
             self._selector, Process(Role.WORKER, slot.rank) if plan.prefixed else None, self._sinks, worker.shown
@@ -230,20 +239,23 @@ class SshWorkers:
     def _fail(
         self, worker: _Worker, supervision: Supervision, text: str, code: int, now: float, state: str | None
     ) -> list[Action]:
-        """Stop the job, unless it can continue without this worker."""
-        worker.is_done, plan = True, supervision.plan
-        left = len(supervision.workers) + sum(not other.is_done for other in self._workers.values())
-        if state == SlotState.LEFT or (
-            plan.outlasts and state != SlotState.JOINING and left >= (plan.min_workers or 1)
-        ):
-            supervision.first_loss = supervision.first_loss or (text, _exit_code(code))
-            return [Say(f"{text}; the others continue")] if state != SlotState.LEFT else []
-        others_wait = not supervision.verdict and (plan.outlasts or state == SlotState.JOINING)  # else their calls fail
-        return [*supervision.failed(text, now, _exit_code(code)), *[Signal(signal.SIGTERM)] * others_wait]
-
-
-def _exit_code(code: int) -> int:
-    return STOPPED - code if code < 0 else code
+        """Stop the job, unless it can continue without this worker. `state`: the worker's `SlotState`."""
+        worker.is_done = True
+        plan, code = supervision.plan, shell_code(code)
+        if state == SlotState.LEFT:
+            supervision.fail_at_end(text, code)
+            return []
+        remaining = len(supervision.local_workers) + sum(not other.is_done for other in self._workers.values())
+        is_needed_to_start = state == SlotState.JOINING
+        if plan.tolerates_lost_workers and not is_needed_to_start and remaining >= max(plan.min_workers, 1):
+            supervision.fail_at_end(text, code)
+            return [Say(f"{text}; the others continue")]
+        # The others need a signal where they would wait for this worker. Otherwise their next call fails.
+        others_wait = (plan.tolerates_lost_workers or is_needed_to_start) and not supervision.verdict
+        actions = supervision.fail(text, now, code)
+        if others_wait:
+            actions.append(Signal(signal.SIGTERM))
+        return actions
 
 
 def _has_terminal() -> bool:

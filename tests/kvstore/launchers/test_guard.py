@@ -108,10 +108,10 @@ def test_guard_ends_nothing_when_the_launch_is_done(job: str) -> None:
 
 def test_guard_imports_the_standard_library_only() -> None:
     code = "import runpy, sys; runpy.run_path(sys.argv[1]); print(*sys.modules)"
-    told = subprocess.run(
+    done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", code, guard.__file__], capture_output=True, text=True, check=True
     )
-    assert "kvstore" not in told.stdout
+    assert "kvstore" not in done.stdout
 
 
 def test_a_guard_that_stands_still_does_not_hold_up_its_launcher(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""The launcher tells the scheduler who ended: in order, nothing lost, nothing blocking."""
+"""The launcher reports exits to the scheduler: in order, nothing lost, nothing blocking."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_messages_wait_for_the_scheduler_and_keep_their_order() -> None:
     scheduler = ZmqTransport(Config())
     try:
         for message in GONE:
-            link.tell(message)
+            link.report(message)
         scheduler.bind(endpoint)
         found: list[Message] = []
         deadline = time.monotonic() + 10
@@ -44,7 +44,7 @@ def test_closing_does_not_wait_for_a_dead_scheduler(messages: int) -> None:
     scheduler.close()
     link = SchedulerLink(endpoint, "j", Config())
     for message in GONE[:messages]:
-        link.tell(message)
+        link.report(message)
     began = time.monotonic()
     link.close()
     assert time.monotonic() - began < 5.0  # on a busy machine; a default of ZeroMQ's is to wait for ever

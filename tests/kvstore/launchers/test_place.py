@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import ConfigError
+from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import Place
 from kvstore.launchers.slurm import first_host
-from kvstore.launchers.startup import find_adapter
 
 TORCHRUN = {
     "TORCHELASTIC_RUN_ID": "none", "RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1", "GROUP_RANK": "1",

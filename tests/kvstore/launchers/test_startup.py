@@ -13,8 +13,9 @@ import pytest
 from kvstore.config import Config
 from kvstore.errors import CheckpointError, JoinError
 from kvstore.launchers import startup, torchrun
+from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import SHARED
-from kvstore.launchers.startup import find_adapter, launched_job
+from kvstore.launchers.startup import launched_job
 from kvstore.launchers.supervised import Share, Supervised
 
 

@@ -36,7 +36,7 @@ class Command:
                 return found
         raise AssertionError(f"{pattern!r} is not in:\n{self.printed}")
 
-    def tell(self):
+    def press_enter(self):
         self.process.stdin.write("\n")
         self.process.stdin.flush()
 

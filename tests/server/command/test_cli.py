@@ -185,7 +185,7 @@ def test_launch_options(planned: list[Plan]) -> None:
     }  # fmt: skip
 
 
-def test_a_launch_with_workers_elsewhere_listens_for_them(planned: list[Plan], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_launch_with_remote_workers_listens_for_them(planned: list[Plan], monkeypatch: pytest.MonkeyPatch) -> None:
     """With a secret of its own, unless the user has set one or wants none."""
     monkeypatch.setattr("kvstore.network.addresses.outward_host", lambda config: {"eth7": "10.7.0.1"}[config.interface])
     start = ["launch", "-n", "2", "--remote-workers", "1", "--interface", "eth7"]
@@ -235,7 +235,7 @@ def test_calls_outlast_the_outages_that_a_job_with_remote_workers_survives(plann
 
 def test_a_launch_within_a_job_does_not_inherit_its_remote_workers(planned):
     run("launch", "-n", "2", sys.executable, KVSTORE_JOB="outer", KVSTORE_REMOTE_WORKERS="1")
-    assert [plan.elsewhere for plan in planned] == [0]
+    assert [plan.remote_workers for plan in planned] == [0]
 
 
 def test_the_dashboard_is_on_unless_turned_off(planned: list[Plan]) -> None:
@@ -294,7 +294,7 @@ def test_checkpoint_options_that_would_do_nothing_are_refused() -> None:
 @pytest.mark.parametrize(("code", "kept"), [(0, False), (130, False), (1, True)])
 def test_temporary_checkpoints_are_kept_only_after_a_failure(code, kept, tmp_path, monkeypatch) -> None:
     def job(plan: Plan) -> int:
-        write_part(PeriodicCheckpoint(Path(plan.snapshots), 100, "00000000", 1), 0, [], {}, {})
+        write_part(PeriodicCheckpoint(Path(plan.checkpoint_dir), 100, "00000000", 1), 0, [], {}, {})
         return code
 
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
@@ -316,7 +316,7 @@ def test_a_launch_that_may_start_again_leaves_no_folder(
     assert "was not found" in clean(run("launch", "-n", "1", "--max-restarts", "1", "no-such-command"), 2)
     assert not planned and not list(tmp_path.iterdir())
     assert run("launch", "-n", "1", "--max-restarts", "1", sys.executable).exit_code == 7
-    assert Path(planned[0].snapshots).parent == tmp_path and not list(tmp_path.iterdir())
+    assert Path(planned[0].checkpoint_dir).parent == tmp_path and not list(tmp_path.iterdir())
 
 
 def test_launch_needs_no_dashes_before_the_command(planned: list[Plan]) -> None:
@@ -370,8 +370,8 @@ def test_help_launcher_and_scheduler_load_nothing_heavy() -> None:
         "import kvstore.server.scheduler.run;"
         "print(sorted(loaded | sys.modules.keys() & {'numpy'}))"
     )
-    told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert told.stdout.splitlines()[-1] == "[]"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines()[-1] == "[]"
 
 
 @pytest.fixture
@@ -413,8 +413,8 @@ def test_status_without_scheduler() -> None:
 
 def test_occupied_port_is_named(scheduler: tuple[str, str]) -> None:
     command = [sys.executable, "-m", "kvstore.server", "launch", "-n", "1", "--port", scheduler[1], "--", "true"]
-    told = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=dict(os.environ))
-    assert told.returncode == 2
-    assert scheduler[1] in told.stderr and "Traceback" not in told.stderr
-    last = told.stderr.splitlines()[-1]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=dict(os.environ))
+    assert done.returncode == 2
+    assert scheduler[1] in done.stderr and "Traceback" not in done.stderr
+    last = done.stderr.splitlines()[-1]
     assert last == "gradkv: scheduler exited with code 2 before the job had started"

@@ -17,6 +17,7 @@ from kvstore.network.tunnel import Tunnel
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.output import Process
+from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.token import read_token, write_token
 from kvstore.shared_types import Role
 from tests.server.command.remote import GRADKV, Commands, Relay, reserved_port, ssh
@@ -92,8 +93,8 @@ def test_a_job_runs_through_ssh(commands, port, tmp_path, way):
     joined = commands.join(option, token, PAUSES)
     joined.expect(r"sum \[11\.\]")
     assert psutil.Process(client.process.pid).io_counters().read_chars - before > 2 * 2_400_000
-    joined.tell()
-    joined.tell()
+    joined.press_enter()
+    joined.press_enter()
     assert all("sum [22.]" in command.finish() for command in (joined, launcher))
 
 
@@ -108,7 +109,7 @@ with kvstore.create("dist_sync") as kv:
     kv.init("w", np.zeros(1, np.float32))
     while kv.round < 3:
         kv.pushpull("w", np.ones(1, np.float32))
-    print("told", kv.rank, kv.replaces, kv.pull("w"))
+    print("result", kv.rank, kv.replaces, kv.pull("w"))
     os._exit(3) if kv.rank and not kv.replaces else input()
 """
     options = ["-n", "2", "--remote-workers", "2", "--max-restarts", "1", "--host", "127.0.0.1"]
@@ -117,10 +118,10 @@ with kvstore.create("dist_sync") as kv:
     first = commands.join("", token, program)
     first.expect("starting worker 0 of 2")
     second = commands.join("", token, program)
-    second.expect(r"told 1 True \[-6\.\]")
+    second.expect(r"result 1 True \[-6\.\]")
     for joined in (first, second):
-        joined.tell()
-    assert "told 0 False [-6.]" in first.finish() and "starting a replacement" in second.finish()
+        joined.press_enter()
+    assert "result 0 False [-6.]" in first.finish() and "starting a replacement" in second.finish()
     assert "this job has no checkpoints" in launcher.finish() and "lost" not in launcher.printed.splitlines()[-1]
 
 
@@ -132,7 +133,7 @@ def test_an_outage_costs_only_time(commands, port, relay, kind, step):
     for number in (1, 2):
         joined.expect(rf"sum \[{11 * number}\.\]")
         relay.outage = kind if number == step else ""
-        joined.tell()
+        joined.press_enter()
         if relay.outage:
             joined.expect(f"cannot reach the launcher at 127.0.0.1:{relay.port}: .+; retrying")
             launcher.expect(f"worker 1 on {HOST} has not responded for 5 s")
@@ -203,8 +204,8 @@ def test_tools_and_a_replaced_scheduler_are_reached_through_the_port(commands, p
         assert "active, reachable" in check.finish()
     next(child for child in children if "scheduler" in child.cmdline()).kill()
     launcher.expect("scheduler was killed by SIGKILL; starting a replacement")
-    joined.tell()
-    joined.tell()
+    joined.press_enter()
+    joined.press_enter()
     assert all("sum [22.]" in command.finish() for command in (joined, launcher))
     assert "lost" not in launcher.printed.splitlines()[-1]
 
@@ -225,7 +226,7 @@ def test_only_one_port_listens_beyond_loopback(commands):
 def test_the_port_leads_only_to_running_processes_of_the_job():
     config, server = Config(secret="known to the job alone"), Process(Role.SERVER, 0)
     with (
-        closing(Gateway(PublicAddress(), config)) as gateway,
+        closing(Gateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway,
         closing(Tunnel(config.secret, 3.0)) as tunnel,
         socket.create_server(("127.0.0.1", 0)) as other,
     ):

@@ -32,7 +32,7 @@ def test_reads_speeds_and_draws(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "told"),
+    ("options", "text"),
     [
         (("--t-thres", "2"), "t_thres"),
         (
@@ -45,12 +45,12 @@ def test_reads_speeds_and_draws(tmp_path: Path) -> None:
     ],
 )
 def test_wrong_options_are_named(
-    options: tuple[str, ...], told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    options: tuple[str, ...], text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("speeds.csv").write_text("0,2\n2,0\n")
     result = run(*options)
-    assert result.exit_code == 2 and told in result.output
+    assert result.exit_code == 2 and text in result.output
 
 
 def test_scheduler_of_a_gossip_job_needs_no_servers(monkeypatch: pytest.MonkeyPatch) -> None:

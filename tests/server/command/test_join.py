@@ -24,6 +24,7 @@ from kvstore.server.cli import cli
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.join import gossip_warning
+from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.token import write_token
 
 JOB = {
@@ -82,7 +83,7 @@ import kvstore
 with kvstore.create("dist_sync") as kv:
     kv.init("w", np.zeros(100_000, np.float32))
     total = kv.pushpull("w", np.full(100_000, 10.0 ** kv.rank, np.float32))
-    print("told", json.dumps([kv.rank, np.unique(total).tolist()]), flush=True)
+    print("result", json.dumps([kv.rank, np.unique(total).tolist()]), flush=True)
 """
 
 
@@ -116,7 +117,7 @@ def test_a_worker_joins_by_the_printed_command() -> None:
     with job(WORKER) as (launcher, joined):
         outputs = [process.communicate(timeout=60)[0] for process in (launcher, joined)]
     assert (launcher.returncode, joined.returncode) == (0, 0), outputs
-    here, there = (json.loads(text.partition("told ")[2].splitlines()[0]) for text in outputs)
+    here, there = (json.loads(text.partition("result ")[2].splitlines()[0]) for text in outputs)
     assert (here, there) == ([0, [11.0]], [1, [11.0]])
 
 
@@ -130,7 +131,7 @@ kv.set_optimizer("sgd", learning_rate=1.0)
 kv.init("w", np.zeros(1, np.float32))
 while kv.round < 3:
     kv.pushpull("w", np.ones(1, np.float32))
-print("told", kv.rank, kv.replaces, kv.joined_at, kv.pull("w"))
+print("result", kv.rank, kv.replaces, kv.joined_at, kv.pull("w"))
 signal.pause()
 """
 
@@ -144,12 +145,12 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
         launcher,
         joined,
     ):
-        assert read_until(joined, "told.*") == "told 1 False 0 [-6.]"
+        assert read_until(joined, "result.*") == "result 1 False 0 [-6.]"
         assert "gradkv3_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
         child(joined, "worker").kill()
-        assert read_until(joined, "told.*") == "told 1 True 3 [-6.]"
+        assert read_until(joined, "result.*") == "result 1 True 3 [-6.]"
         child(launcher, "server").terminate()  # which lets it finish its snapshot
-        assert read_until(joined, "told.*") == "told 1 False 2 [-6.]"
+        assert read_until(joined, "result.*") == "result 1 False 2 [-6.]"
         worker = child(joined, "worker")
         launcher.send_signal(signal.SIGINT)
         here, there = (process.communicate(timeout=30)[0] for process in (launcher, joined))
@@ -201,8 +202,9 @@ def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str
 
 
 def test_a_hostile_launcher_sets_no_other_variable() -> None:
-    with closing(Gateway(PublicAddress(), Config(secret=JOB["KVSTORE_SECRET"]))) as gateway:
-        launcher, port = gateway.reception._transport, str(gateway.address.listen_port)
+    config = Config(secret=JOB["KVSTORE_SECRET"])
+    with closing(Gateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway:
+        launcher, port = gateway.join_server._transport, str(gateway.address.listen_port)
         token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": port})
         command = [sys.executable, "-m", "kvstore.server", "join", token, "true"]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as joined:
@@ -232,5 +234,5 @@ postpone(KeyboardInterrupt())"""
         ({"root_uri": "127.0.0.1", "num_servers": 1}, False),
     ],
 )
-def test_a_gossip_worker_behind_a_tunnel_is_told_that_it_needs_an_address(settings, warns):
+def test_a_gossip_worker_behind_a_tunnel_is_warned_that_it_needs_an_address(settings, warns):
     assert ("set DMLC_NODE_HOST" in gossip_warning(Config(**settings))) == warns

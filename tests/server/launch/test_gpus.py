@@ -71,7 +71,7 @@ def test_servers_see_none_unless_they_are_given_one():
 
 
 def test_a_launcher_without_workers_needs_no_gpu():
-    plan = Plan(command=("true",), workers=2, servers=1, elsewhere=2, gpus=gpus.Gpus(per_worker=1))
+    plan = Plan(command=("true",), workers=2, servers=1, remote_workers=2, gpus=gpus.Gpus(per_worker=1))
     assert "join --gpus-per-worker 1 gradkv3_" in plan.invitation({})
 
 
@@ -91,7 +91,7 @@ def test_the_local_rank_of_a_worker_that_was_started_by_hand(monkeypatch):
 WORKER = """
 import os, kvstore
 with kvstore.create("dist_gossip") as kv:
-    print("told", kv.rank, kv.local_rank, os.environ["CUDA_VISIBLE_DEVICES"], os.environ.get("LOCAL_RANK"), flush=True)
+    print("sees", kv.rank, kv.local_rank, os.environ["CUDA_VISIBLE_DEVICES"], os.environ.get("LOCAL_RANK"), flush=True)
 """
 
 
@@ -106,5 +106,5 @@ def test_launch_and_join_on_one_machine():
             output = joined.stdout + launcher.communicate(timeout=100)[0]
         finally:
             launcher.terminate()
-    assert sorted(re.findall(r"told (.*)", output)) == ["0 0 4 None", "1 1 6 None", "2 2 4 None"], output
+    assert sorted(re.findall(r"sees (.*)", output)) == ["0 0 4 None", "1 1 6 None", "2 2 4 None"], output
     assert "3 workers share 2 GPUs" in joined.stdout

@@ -100,15 +100,15 @@ def test_programs() -> None:
     ]
 
 
-def test_workers_elsewhere_belong_to_the_job_and_are_not_started_here() -> None:
+def test_remote_workers_belong_to_the_job_and_are_not_started_here() -> None:
     made = plan(
-        elsewhere=1,
+        remote_workers=1,
         public=PublicAddress("example.org", 40122, "", 9091),
         env={"KVSTORE_SECRET": "known to the job alone"},
     )
     assert [str(process) for process in made.others] == ["server 0", "server 1", "worker 0", "worker 1"]
     assert made.summary == "starting 2 workers and 2 servers"
-    assert plan(elsewhere=3).summary == "starting 2 servers"
+    assert plan(remote_workers=3).summary == "starting 2 servers"
     first, second, _ = made.invitation({}).splitlines()
     assert first == "waiting up to 900 s for 1 worker from other machines. Start each one with"
     _, command, token, _, *program = shlex.split(second)
@@ -125,10 +125,10 @@ def test_workers_elsewhere_belong_to_the_job_and_are_not_started_here() -> None:
 def test_behind_a_gateway_only_gossip_workers_listen_beyond_loopback():
     given = {"DMLC_NODE_HOST": "10.0.0.2", "DMLC_INTERFACE": "eth0", "KVSTORE_BIND_HOST": "::", "KVSTORE_PROXY": "p"}
     for process in (SCHEDULER, SERVER, Process(Role.WORKER, 0)):
-        assert not given.keys() & plan(elsewhere=1, server_env=given).environment(process, 1, given).keys()
+        assert not given.keys() & plan(remote_workers=1, server_env=given).environment(process, 1, given).keys()
 
     def gossip(public, process=WORKER, **inherited):
-        found = plan(elsewhere=1, gossip=True, servers=0, public=public).environment(process, 1, inherited)
+        found = plan(remote_workers=1, gossip=True, servers=0, public=public).environment(process, 1, inherited)
         return found.get("DMLC_NODE_HOST"), found.get("KVSTORE_BIND_HOST")
 
     direct, mapped = PublicAddress("10.0.0.2", 0, "10.0.0.2"), PublicAddress("example.org", 0, "")
@@ -160,7 +160,7 @@ def test_replaced_workers_need_rounds_that_go_on_without() -> None:
         ({"servers": 0}, ConfigError, "servers is 0"),
         ({"min_workers": 4}, ConfigError, "min_workers is 4, but the job has 3 workers"),
         ({"min_workers": 1, "gossip": True, "servers": 0}, ConfigError, "a gossip job always continues"),
-        ({"elsewhere": 4}, ConfigError, "remote_workers is 4, but the job has 3 workers"),
+        ({"remote_workers": 4}, ConfigError, "remote_workers is 4, but the job has 3 workers"),
         ({"gossip": True}, ConfigError, "servers is 2, but a gossip job has no servers"),
         ({"command": ()}, ConfigError, "gradkv launch"),
         ({"command": ("no-such-program",)}, ConfigError, "no-such-program"),

@@ -8,34 +8,26 @@ from typing import Any
 import pytest
 
 from kvstore.launchers.supervised import Share
-from kvstore.network.messages import Exited
+from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.supervision import Action, Phase, Restart, Say, Signal, Supervision, ended
+from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.supervision import Action, Dismiss, Phase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Role
+from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, remote_exit, report, status, supervised
 
-SCHED, S0, W0, W1 = (
-    Process(Role.SCHEDULER, 0),
-    Process(Role.SERVER, 0),
-    Process(Role.WORKER, 0),
-    Process(Role.WORKER, 1),
-)
 TERM, INT, HUP = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 
 
-def report(process: Process, code: int, replaced: bool = False) -> Exited:
-    return Exited(role=process.role, rank=process.rank, code=code, replaced=replaced)
+def not_started(plan: Plan) -> Supervision:
+    return Supervision(plan, plan.restarts, RemoteWorkers(dead_after=10.0))
 
 
-def running(restarts: int = 0, snapshots: str = "", **settings: Any) -> Supervision:
+def running(restarts: int = 0, checkpoints: str = "", **settings: Any) -> Supervision:
     """A job of two workers and a server that runs since time 0. `settings`: of its `Plan`."""
     fields = {"servers": 1, "grace": 5.0, "drain": 4.0, "notice": 17.0, **settings}
-    plan = Plan(command=("true",), workers=2, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": snapshots}, **fields)
-    supervision = Supervision(plan, restarts)
-    for process in (SCHED, *plan.others):
-        supervision.started(process, 0.0)
-    supervision.running()
-    return supervision
+    plan = Plan(command=("true",), workers=2, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": checkpoints}, **fields)
+    return supervised(plan)
 
 
 def play(supervision: Supervision, *events: tuple[Any, ...]) -> list[Action]:
@@ -48,102 +40,107 @@ def play(supervision: Supervision, *events: tuple[Any, ...]) -> list[Action]:
 
 # name: (events, actions of the last event, phase, exit code)
 TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], Phase, int]] = {
-    "one worker done": ([("exited", W0, 0, 1.0)], [report(W0, 0)], Phase.RUNNING, 0),
+    "one worker done": ([("exited", Exit(W0, 0), 1.0)], [report(W0, 0)], Phase.RUNNING, 0),
     "all workers done": (
-        [("exited", W0, 0, 1.0), ("exited", W1, 0, 2.0)],
+        [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0)],
         [report(W1, 0)],
-        Phase.LEAVING,
+        Phase.DRAINING,
         0,
     ),
     "all ended by themselves": (
-        [(("exited"), p, 0, 1.0) for p in (W0, W1, S0, SCHED)],
+        [("exited", Exit(p, 0), 1.0) for p in (W0, W1, S0, SCHED)],
         [],
         Phase.OVER,
         0,
     ),
-    "a server ends first, as all workers have left": ([("exited", S0, 0, 1.0)], [report(S0, 0)], Phase.RUNNING, 0),
-    "the scheduler ended first: nobody to tell": (
-        [("exited", SCHED, 0, 1.0), ("exited", W0, 0, 1.0)],
+    "a server ends first, as all workers have left": (
+        [("exited", Exit(S0, 0), 1.0)],
+        [report(S0, 0)],
+        Phase.RUNNING,
+        0,
+    ),
+    "the scheduler ended first: nobody to report to": (
+        [("exited", Exit(SCHED, 0), 1.0), ("exited", Exit(W0, 0), 1.0)],
         [],
         Phase.RUNNING,
         0,
     ),
     "servers stay after the last worker": (
-        [("exited", W0, 0, 1.0), ("exited", W1, 0, 2.0), ("tick", 5.9)],
+        [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("tick", 5.9)],
         [],
-        Phase.LEAVING,
+        Phase.DRAINING,
         0,
     ),
     "servers stay too long": (
-        [("exited", W0, 0, 1.0), ("exited", W1, 0, 2.0), ("tick", 6.0)],
+        [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("tick", 6.0)],
         [Say("all workers have exited; stopping the remaining processes: scheduler, server 0")],
         Phase.OVER,
         0,
     ),
     "a server fails at the end": (
-        [("exited", W0, 0, 1.0), ("exited", W1, 0, 2.0), ("exited", S0, 1, 3.0)],
+        [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("exited", Exit(S0, 1), 3.0)],
         [report(S0, 1)],
         Phase.OVER,
         1,
     ),
     "a worker fails": (
-        [("exited", W1, 3, 1.0)],
+        [("exited", Exit(W1, 3), 1.0)],
         [report(W1, 3)],
         Phase.GRACE,
         3,
     ),
     "a worker is killed": (
-        [("exited", W1, -9, 1.0)],
+        [("exited", Exit(W1, -9), 1.0)],
         [report(W1, -9)],
         Phase.GRACE,
         137,
     ),
     "a server is killed": (
-        [("exited", S0, -9, 1.0)],
+        [("exited", Exit(S0, -9), 1.0)],
         [report(S0, -9)],
         Phase.GRACE,
         137,
     ),
     "the scheduler fails": (
-        [("exited", SCHED, 1, 1.0)],
+        [("exited", Exit(SCHED, 1), 1.0)],
         [],
         Phase.GRACE,
         1,
     ),
     "the others need time to notice that the scheduler is gone": (
-        [("exited", SCHED, 1, 1.0), ("tick", 4.0), ("tick", 22.9)],
+        [("exited", Exit(SCHED, 1), 1.0), ("tick", 4.0), ("tick", 22.9)],
         [],
         Phase.GRACE,
         1,
     ),
     "nobody noticed": (
-        [("exited", SCHED, 1, 1.0), ("tick", 23.0)],
+        [("exited", Exit(SCHED, 1), 1.0), ("tick", 23.0)],
         [],
         Phase.OVER,
         1,
     ),
     "the first failure counts": (
-        [("exited", W1, 3, 1.0), ("exited", S0, 7, 1.5)],
+        [("exited", Exit(W1, 3), 1.0), ("exited", Exit(S0, 7), 1.5)],
         [report(S0, 7)],
         Phase.GRACE,
         3,
     ),
     "the survivors end: no need to wait for the grace": (
-        [("exited", W1, 3, 1.0), ("exited", W0, 0, 2.0)],
+        [("exited", Exit(W1, 3), 1.0), ("exited", Exit(W0, 0), 2.0)],
         [report(W0, 0)],
         Phase.OVER,
         3,
     ),
-    "nobody is told of a short wait": ([("exited", W1, 3, 1.0), ("tick", 3.9)], [], Phase.GRACE, 3),
+    "a short wait is not explained": ([("exited", Exit(W1, 3), 1.0), ("tick", 3.9)], [], Phase.GRACE, 3),
     "a longer wait is explained": (
-        [("exited", W1, 3, 1.0), ("tick", 4.0)],
+        [("exited", Exit(W1, 3), 1.0), ("tick", 4.0)],
         [Say("worker 1 exited with code 3; waiting up to 2 s more for worker 0 to exit. Ctrl-C ends the job now")],
         Phase.GRACE,
         3,
     ),
-    "it is explained once": ([("exited", W1, 3, 1.0), ("tick", 4.0), ("tick", 5.9)], [], Phase.GRACE, 3),
+    "it is explained once": ([("exited", Exit(W1, 3), 1.0), ("tick", 4.0), ("tick", 5.9)], [], Phase.GRACE, 3),
     "grace is over": (
-        [("exited", W1, 3, 1.0), ("tick", 6.0)],
+        [("exited", Exit(W1, 3), 1.0), ("tick", 6.0)],
         [],
         Phase.OVER,
         3,
@@ -167,7 +164,7 @@ TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], Phase, int]] = {
         129,
     ),
     "the workers end after Ctrl-C": (
-        [("signalled", INT, 1.0), ("exited", W0, -2, 1.1), ("exited", W1, 1, 1.2)],
+        [("signalled", INT, 1.0), ("exited", Exit(W0, -2), 1.1), ("exited", Exit(W1, 1), 1.2)],
         [report(W1, 1)],
         Phase.OVER,
         130,
@@ -179,13 +176,13 @@ TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], Phase, int]] = {
         130,
     ),
     "Ctrl-C during the grace of a failure": (
-        [("exited", W1, 3, 1.0), ("signalled", INT, 1.5)],
+        [("exited", Exit(W1, 3), 1.0), ("signalled", INT, 1.5)],
         [],
         Phase.OVER,
         3,
     ),
     "Ctrl-C while servers end": (
-        [("exited", W0, 0, 1.0), ("exited", W1, 0, 2.0), ("signalled", INT, 2.5)],
+        [("exited", Exit(W0, 0), 1.0), ("exited", Exit(W1, 0), 2.0), ("signalled", INT, 2.5)],
         [Signal(INT)],
         Phase.OVER,
         130,
@@ -209,16 +206,16 @@ def test_running_job(name: str) -> None:
 
 def test_a_process_that_stood_still_is_to_blame_not_who_lost_it() -> None:
     supervision = running()
-    supervision.exited(W1, 1, 40.0, suspended=[S0])
+    supervision.exited(Exit(W1, 1), 40.0, suspended=[S0])
     assert supervision.verdict == "server 0 was suspended by a signal; then worker 1 exited with code 1"
     assert supervision.exit_code == 1
     supervision = running()
-    supervision.exited(W1, -9, 40.0, suspended=[S0])
+    supervision.exited(Exit(W1, -9), 40.0, suspended=[S0])
     assert supervision.verdict == "worker 1 was killed by SIGKILL", "which it did not do by itself"
 
 
 def starting() -> Supervision:
-    supervision = Supervision(running().plan)
+    supervision = not_started(running().plan)
     supervision.started(SCHED, 100.0)
     return supervision
 
@@ -229,19 +226,19 @@ def starting() -> Supervision:
         ([("tick", 129.9)], Phase.STARTING, 0, ""),
         ([("tick", 130.0)], Phase.OVER, 1, "the scheduler did not start within 30 s (KVSTORE_JOIN_TIMEOUT)"),
         (
-            [("exited", SCHED, 2, 101.0)],
+            [("exited", Exit(SCHED, 2), 101.0)],
             Phase.OVER,
             2,
             "scheduler exited with code 2 before the job had started",
         ),
         (
-            [("exited", SCHED, 0, 101.0)],
+            [("exited", Exit(SCHED, 0), 101.0)],
             Phase.OVER,
             1,
             "scheduler exited with code 0 before the job had started",
         ),
         ([("signalled", INT, 101.0)], Phase.OVER, 130, "stopped by SIGINT"),
-        ([("failed", "cannot start worker 1: no", 101.0)], Phase.OVER, 1, "cannot start worker 1: no"),
+        ([("fail", "cannot start worker 1: no", 101.0)], Phase.OVER, 1, "cannot start worker 1: no"),
     ],
 )
 def test_job_that_starts(events: list[tuple[Any, ...]], phase: Phase, code: int, verdict: str) -> None:
@@ -251,8 +248,8 @@ def test_job_that_starts(events: list[tuple[Any, ...]], phase: Phase, code: int,
 
 
 def test_nothing_started_at_all() -> None:
-    supervision = Supervision(running().plan)
-    assert supervision.failed("cannot start scheduler: no", 0.0) == []
+    supervision = not_started(running().plan)
+    assert supervision.fail("cannot start scheduler: no", 0.0) == []
     assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
 
 
@@ -261,7 +258,7 @@ def test_nothing_started_at_all() -> None:
 def test_every_job_finishes_whatever_ends_first(first: Process, code: int) -> None:
     """If nobody reacts to anything but SIGKILL, the job still finishes within its deadlines."""
     supervision = running()
-    supervision.exited(first, code, 1.0)
+    supervision.exited(Exit(first, code), 1.0)
     supervision.signalled(TERM, 2.0)
     now = 2.0
     while supervision.phase is not Phase.OVER:
@@ -278,43 +275,43 @@ def test_every_job_finishes_whatever_ends_first(first: Process, code: int) -> No
         (SCHED, -100, "scheduler was killed by signal 100"),
     ],
 )
-def test_ended(process: Process, code: int, text: str) -> None:
-    assert ended(process, code) == text
+def test_description_of_an_exit(process: Process, code: int, text: str) -> None:
+    assert str(Exit(process, code)) == text
 
 
-def test_gossip_job_outlasts_workers_that_fail() -> None:
+def test_gossip_job_continues_without_workers_that_fail() -> None:
     supervision = running(gossip=True, servers=0)
-    assert play(supervision, ("exited", W1, -9, 1.0)) == [
+    assert play(supervision, ("exited", Exit(W1, -9), 1.0)) == [
         report(W1, -9),
         Say("worker 1 was killed by SIGKILL; the others continue"),
     ]
     assert (supervision.phase, supervision.verdict) == (Phase.RUNNING, "")
-    play(supervision, ("exited", W0, 3, 50.0))
-    assert supervision.phase is Phase.LEAVING
-    play(supervision, ("exited", SCHED, 0, 51.0))
+    play(supervision, ("exited", Exit(W0, 3), 50.0))
+    assert supervision.phase is Phase.DRAINING
+    play(supervision, ("exited", Exit(SCHED, 0), 51.0))
     assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 137)
     assert supervision.verdict == "worker 1 was killed by SIGKILL", "the first"
 
 
 def test_gossip_job_ends_without_its_scheduler() -> None:
     supervision = running(gossip=True, servers=0)
-    play(supervision, ("exited", SCHED, 1, 1.0))
+    play(supervision, ("exited", Exit(SCHED, 1), 1.0))
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 1)
 
 
 def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
     supervision = running(restarts=1, gossip=True, servers=0)
-    assert play(supervision, ("exited", W1, -9, 1.0)) == [
+    assert play(supervision, ("exited", Exit(W1, -9), 1.0)) == [
         report(W1, -9, replaced=True),
         Say("worker 1 was killed by SIGKILL; starting a replacement"),
-        Restart(W1),
+        Restart(Exit(W1, -9)),
     ]
     supervision.started(W1, 1.0)
-    assert play(supervision, ("exited", W0, 3, 2.0)) == [
+    assert play(supervision, ("exited", Exit(W0, 3), 2.0)) == [
         report(W0, 3),
         Say("worker 0 exited with code 3; the others continue. The job has used up --max-restarts 1"),
     ]
-    play(supervision, ("exited", W1, 0, 3.0), ("exited", SCHED, 0, 4.0))
+    play(supervision, ("exited", Exit(W1, 0), 3.0), ("exited", Exit(SCHED, 0), 4.0))
     assert (supervision.exit_code, supervision.verdict) == (3, "worker 0 exited with code 3"), (
         "what was replaced is well"
     )
@@ -322,19 +319,20 @@ def test_failed_workers_of_a_gossip_job_are_replaced_so_often() -> None:
 
 def test_job_ends_once_fewer_than_its_least_number_of_workers_are_left() -> None:
     supervision = running(min_workers=2)
-    assert play(supervision, ("exited", W1, -9, 1.0)) == [report(W1, -9)]
+    assert play(supervision, ("exited", Exit(W1, -9), 1.0)) == [report(W1, -9)]
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137)
     assert supervision.verdict == "worker 1 was killed by SIGKILL; fewer than 2 workers are left"
     supervision = running(restarts=1, min_workers=2)
-    play(supervision, ("exited", W1, -9, 1.0), ("started", W1, 1.0), ("exited", W1, -9, 9.0))
-    assert (supervision.phase, supervision.advice) == (Phase.GRACE, ". The job has used up --max-restarts 1")
+    play(supervision, ("exited", Exit(W1, -9), 1.0), ("started", W1, 1.0), ("exited", Exit(W1, -9), 9.0))
+    assert supervision.phase is Phase.GRACE
+    assert supervision.closing_message == f"{supervision.verdict}. The job has used up --max-restarts 1"
 
 
 # name: (processes that end, with exit code and those that stand still, whether the job starts again)
 IRREPLACEABLE: dict[str, tuple[list[tuple[Process, int, list[Process]]], bool]] = {
     "a server": ([(S0, -9, [])], True),
     "a server that stands still": ([(W0, 1, [S0])], True),
-    "a server that cannot be as it is told to": ([(S0, 2, [])], False),
+    "a server that refuses its settings": ([(S0, 2, [])], False),
     "a worker": ([(W0, -9, [])], False),
     "the last worker, killed": ([(W0, 0, []), (W1, -9, [])], True),
     "the last worker, by a fault of its own": ([(W0, 0, []), (W1, 1, [])], False),
@@ -343,68 +341,71 @@ IRREPLACEABLE: dict[str, tuple[list[tuple[Process, int, list[Process]]], bool]] 
 
 
 @pytest.mark.parametrize("lost", IRREPLACEABLE)
-def test_job_with_snapshots_starts_again_without_what_it_needs(lost: str) -> None:
+def test_job_with_checkpoints_starts_again_without_what_it_needs(lost: str) -> None:
     ends, again = IRREPLACEABLE[lost]
-    supervision = running(restarts=1, snapshots="saved")
+    supervision = running(restarts=1, checkpoints="saved")
     for process, code, stopped in ends:
-        actions = supervision.exited(process, code, 1.0, stopped)
-    assert supervision.again == again
+        actions = supervision.exited(Exit(process, code), 1.0, stopped)
+    assert supervision.restarts_job == again
     if again:
-        (told,) = actions
-        assert isinstance(told, Say) and told.text.endswith("; restarting the job")
-        assert (supervision.phase, supervision.restarts) == (Phase.OVER, 0), "at once"
+        (first,) = actions
+        assert isinstance(first, Say) and first.text.endswith("; restarting the job")
+        assert (supervision.phase, supervision.policy.restarts_left) == (Phase.OVER, 0), "at once"
 
 
-def test_job_whose_rank_0_was_lost_too_early_begins_anew_without_snapshots() -> None:
+def test_job_whose_rank_0_was_lost_too_early_restarts_without_checkpoints() -> None:
     supervision = running(restarts=1)
-    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, MUST_RESTART, 9.0))
-    assert (supervision.again, supervision.restarts) == (True, 0), "the loss of the worker was counted"
+    play(supervision, ("exited", Exit(W0, -9), 1.0), ("exited", Exit(SCHED, MUST_RESTART), 9.0))
+    assert (supervision.restarts_job, supervision.policy.restarts_left) == (True, 0), (
+        "the loss of the worker was counted"
+    )
     supervision = running(min_workers=1)
-    play(supervision, ("exited", W0, -9, 1.0), ("exited", SCHED, MUST_RESTART, 9.0))
-    assert (supervision.again, supervision.exit_code) == (False, MUST_RESTART)
+    play(supervision, ("exited", Exit(W0, -9), 1.0), ("exited", Exit(SCHED, MUST_RESTART), 9.0))
+    assert (supervision.restarts_job, supervision.exit_code) == (False, MUST_RESTART)
     assert supervision.verdict == "a lost worker cannot be replaced"
 
 
 def test_workers_that_fail_for_lack_of_a_server_use_up_no_restarts() -> None:
     """A server is silent for so long that the others give it up; then it ends too."""
-    supervision = running(restarts=1, snapshots="saved")
-    assert Restart(W1) in play(supervision, ("exited", W1, 1, 1.0))
+    supervision = running(restarts=1, checkpoints="saved")
+    assert Restart(Exit(W1, 1)) in play(supervision, ("exited", Exit(W1, 1), 1.0))
     supervision.started(W1, 1.0)
-    supervision.exited(S0, 1, 1.5)
-    assert (supervision.again, supervision.restarts) == (True, 0)
+    supervision.exited(Exit(S0, 1), 1.5)
+    assert (supervision.restarts_job, supervision.policy.restarts_left) == (True, 0)
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
 def test_worker_that_fails_after_it_has_left_is_missed_by_nobody(restarts: int) -> None:
     supervision = running(restarts, "saved")
+    supervision.update_roster(status("left", "left"))
     for process in (W0, W1):
-        assert supervision.exited(process, -11, 1.0, left=True) == [report(process, -11)]
-    play(supervision, ("exited", S0, 0, 2.0), ("exited", SCHED, 0, 2.0))
-    assert (supervision.phase, supervision.again, supervision.exit_code) == (Phase.OVER, False, 139)
+        assert supervision.exited(Exit(process, -11), 1.0) == [report(process, -11)]
+    play(supervision, ("exited", Exit(S0, 0), 2.0), ("exited", Exit(SCHED, 0), 2.0))
+    assert (supervision.phase, supervision.restarts_job, supervision.exit_code) == (Phase.OVER, False, 139)
     assert supervision.verdict == "worker 0 was killed by SIGSEGV after it had left the job"
 
 
 def test_the_scheduler_of_a_job_with_servers_is_replaced() -> None:
     supervision = running(restarts=1)
-    assert play(supervision, ("exited", SCHED, -9, 1.0)) == [
+    assert play(supervision, ("exited", Exit(SCHED, -9), 1.0)) == [
         Say("scheduler was killed by SIGKILL; starting a replacement"),
-        Restart(SCHED),
+        Restart(Exit(SCHED, -9)),
     ]
     supervision.started(SCHED, 1.1)
-    assert play(supervision, ("exited", W0, 0, 2.0)) == [report(W0, 0)]
-    assert (supervision.phase, supervision.restarts) == (Phase.RUNNING, 0)
-    play(supervision, ("exited", SCHED, -9, 3.0))
+    assert play(supervision, ("exited", Exit(W0, 0), 2.0)) == [report(W0, 0)]
+    assert (supervision.phase, supervision.policy.restarts_left) == (Phase.RUNNING, 0)
+    play(supervision, ("exited", Exit(SCHED, -9), 3.0))
     assert (supervision.phase, supervision.exit_code) == (Phase.GRACE, 137), "no restart is left"
-    assert supervision.advice == ". The job has used up --max-restarts 1"
+    assert supervision.closing_message == "scheduler was killed by SIGKILL. The job has used up --max-restarts 1"
 
 
 def test_no_restart_is_left_or_somebody_ends_the_job() -> None:
-    supervision = running(snapshots="saved")
-    assert play(supervision, ("exited", S0, -9, 1.0)) == [report(S0, -9)]
-    assert not supervision.again and "--max-restarts N, the job resumes" in supervision.advice
-    supervision = running(restarts=1, snapshots="saved")
-    play(supervision, ("exited", S0, -9, 1.0), ("signalled", INT, 1.1))
-    assert (supervision.again, supervision.exit_code, supervision.verdict) == (False, 130, "stopped by SIGINT")
+    supervision = running(checkpoints="saved")
+    assert play(supervision, ("exited", Exit(S0, -9), 1.0)) == [report(S0, -9)]
+    assert not supervision.restarts_job and "--max-restarts N, the job resumes" in supervision.closing_message
+    supervision = running(restarts=1, checkpoints="saved")
+    play(supervision, ("exited", Exit(S0, -9), 1.0), ("signalled", INT, 1.1))
+    assert (supervision.restarts_job, supervision.exit_code, supervision.verdict) == (False, 130, "stopped by SIGINT")
 
 
 def test_advice_is_for_jobs_with_servers() -> None:
@@ -414,60 +415,85 @@ def test_advice_is_for_jobs_with_servers() -> None:
     }
     for process in (S0, SCHED, W0):
         supervision = running()
-        supervision.exited(process, -9, 1.0)
-        assert supervision.advice.startswith(f". With {advice[process]}" if process in advice else "")
-        assert bool(supervision.advice) == (process in advice)
+        supervision.exited(Exit(process, -9), 1.0)
+        given = supervision.closing_message.removeprefix(f"{process} was killed by SIGKILL")
+        assert given.startswith(f". With {advice[process]}" if process in advice else "")
+        assert bool(given) == (process in advice)
     gossip = running(gossip=True, servers=0)
-    gossip.exited(SCHED, -9, 1.0)
-    assert gossip.advice == ""
+    gossip.exited(Exit(SCHED, -9), 1.0)
+    assert gossip.closing_message == "scheduler was killed by SIGKILL"
 
 
-def test_workers_elsewhere_share_the_restarts() -> None:
-    supervision = running(restarts=1, elsewhere=1)
-    told, _, restart = supervision.failed_elsewhere(W1, 3, 1.0)
-    assert (told, restart) == (report(W1, 3, replaced=True), Restart(W1))
-    said = Say("worker 1 exited with code 3 on its machine")
-    assert supervision.failed_elsewhere(W1, 3, 9.0) == [report(W1, 3), said]
+def test_remote_workers_share_the_restarts() -> None:
+    supervision, exit = running(restarts=1, remote_workers=1), remote_exit(W1, 3)
+    text = "worker 1 exited with code 3 on its machine"
+    replacing = Say(f"{text}; starting a replacement")
+    assert supervision.exited(exit, 1.0) == [report(W1, 3, replaced=True), replacing, Restart(exit)]
+    assert supervision.exited(exit, 9.0) == [report(W1, 3), Say(text), Dismiss(exit)]
 
 
-def test_a_job_whose_workers_are_all_elsewhere_starts_again_for_a_stopped_server() -> None:
-    supervision = running(restarts=1, snapshots="saved", elsewhere=2)
-    play(supervision, ("tick", 1.0), ("failed_elsewhere", W1, 1, 2.0, [S0]), ("tick", 2.0))
-    assert (supervision.again, supervision.phase) == (True, Phase.OVER)
+def test_only_a_local_worker_stops_the_job_by_its_failure() -> None:
+    supervision = running(remote_workers=1)
+    supervision.exited(remote_exit(W1, 3), 1.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.RUNNING, 0)
+    supervision.exited(Exit(W0, 4), 2.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 4)
+
+
+def test_a_remote_worker_that_fails_before_the_first_start_uses_no_restart() -> None:
+    supervision, exit = running(restarts=1, remote_workers=1), remote_exit(W1, 127)
+    supervision.update_roster(NOT_STARTED)
+    assert supervision.exited(exit, 1.0)[-1] == Dismiss(exit)
+    supervision.update_roster(None)
+    assert supervision.exited(exit, 60.0)[-1] == Restart(exit), "the job may have started since"
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_join_of_a_finished_worker_stays_while_the_job_may_restart(restarts: int) -> None:
+    supervision, exit = running(restarts, "saved", remote_workers=1), remote_exit(W1, 0)
+    supervision.update_roster(status("active", "left"))
+    assert supervision.exited(exit, 1.0) == ([] if restarts else [Dismiss(exit)])
+
+
+def test_a_job_whose_workers_are_all_remote_restarts_for_a_stopped_server() -> None:
+    supervision = running(restarts=1, checkpoints="saved", remote_workers=2)
+    play(supervision, ("tick", 1.0), ("exited", remote_exit(W1, 1), 2.0, [S0]))
+    assert (supervision.restarts_job, supervision.phase) == (True, Phase.OVER)
 
 
 def test_nobody_is_replaced_in_a_job_that_is_over() -> None:
-    supervision = running(restarts=2, elsewhere=1)
-    supervision.outcome = {0: "lost", 1: "lost"}
-    assert Restart(W1) not in supervision.failed_elsewhere(W1, 1, 1.0)
-    assert supervision.exited(W0, 1, 1.0) == [report(W0, 1)]
+    supervision = running(restarts=2, remote_workers=1)
+    supervision.update_roster(status("lost", "lost", is_final=True))
+    assert Restart(remote_exit(W1, 1)) not in supervision.exited(remote_exit(W1, 1), 1.0)
+    assert supervision.exited(Exit(W0, 1), 1.0) == [report(W0, 1)]
 
 
-def test_a_job_starts_again_for_a_server_that_runs_but_cannot_be_reached() -> None:
-    supervision = running(restarts=1, snapshots="saved")
-    supervision.lost_servers = [S0]
+def test_a_job_restarts_for_a_server_that_runs_but_cannot_be_reached() -> None:
+    supervision = running(restarts=1, checkpoints="saved")
+    supervision.update_roster(status("active", "active", servers=["lost"]))
     text = "the scheduler could not reach server 0; then worker 1 exited with code 1; restarting the job"
-    assert supervision.exited(W1, 1, 40.0) == [Say(text)]
-    assert (supervision.again, supervision.restarts) == (True, 0)
+    assert supervision.exited(Exit(W1, 1), 40.0) == [Say(text)]
+    assert (supervision.restarts_job, supervision.policy.restarts_left) == (True, 0)
 
 
-@pytest.mark.parametrize(("state", "again"), [("lost", True), ("left", False)])
-@pytest.mark.parametrize(("elsewhere", "lost_servers"), [(0, [S0]), (2, [])])
-def test_a_job_whose_scheduler_gave_up_starts_again_unless_it_was_done(
-    elsewhere: int, lost_servers: list[Process], state: str, again: bool
+@pytest.mark.parametrize(("state", "restarts_job"), [("lost", True), ("left", False)])
+@pytest.mark.parametrize(("remote_workers", "server"), [(0, "lost"), (2, "active")])
+def test_a_job_whose_scheduler_gave_up_restarts_unless_it_was_done(
+    remote_workers: int, server: str, state: str, restarts_job: bool
 ) -> None:
-    supervision = running(restarts=1, snapshots="saved", elsewhere=elsewhere)
-    supervision.lost_servers, supervision.outcome = lost_servers, {0: "lost", 1: state}
-    supervision.exited(SCHED, 0, 40.0)
-    assert (supervision.again, supervision.exit_code) == (again, int(again))
+    supervision = running(restarts=1, checkpoints="saved", remote_workers=remote_workers)
+    supervision.update_roster(status("lost", state, servers=[server], is_final=True))
+    supervision.exited(Exit(SCHED, 0), 40.0)
+    assert (supervision.restarts_job, supervision.exit_code) == (restarts_job, int(restarts_job))
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
 def test_an_outage_of_links_uses_up_no_restart(restarts: int) -> None:
-    supervision = running(restarts=restarts, elsewhere=2)
+    supervision = running(restarts=restarts, remote_workers=2)
     for worker in (W0, W1):
-        assert (Restart(worker) in supervision.failed_elsewhere(worker, 1, 40.0, was_cut_off=True)) == bool(restarts)
-    assert supervision.restarts == restarts
+        exit = remote_exit(worker, 1, was_cut_off=True)
+        assert (Restart(exit) in supervision.exited(exit, 40.0)) == bool(restarts)
+    assert supervision.policy.restarts_left == restarts
 
 
 # --- workers of another launcher --------------------------------------------------------------------------------------
@@ -476,21 +502,21 @@ def test_an_outage_of_links_uses_up_no_restart(restarts: int) -> None:
 def test_under_another_launcher_the_scheduler_is_replaced_and_a_lost_server_ends_the_job() -> None:
     supervision = running(2, "saved", share=Share(True, (0,)))
     assert supervision.tick(1000.0) == [] and supervision.takes_workers
-    assert Restart(SCHED) in supervision.exited(SCHED, -9, 1001.0)
+    assert Restart(Exit(SCHED, -9)) in supervision.exited(Exit(SCHED, -9), 1001.0)
     supervision.started(SCHED, 1001.0)
     assert supervision.takes_workers
     server = Process(Role.SERVER, 0)
-    told, said = supervision.exited(server, -9, 1002.0)
-    assert told == report(server, -9) and "will resume from its last checkpoint" in said.text
-    assert (supervision.phase, supervision.again, supervision.takes_workers) == (Phase.GRACE, False, False)
+    first, said = supervision.exited(Exit(server, -9), 1002.0)
+    assert first == report(server, -9) and "will resume from its last checkpoint" in said.text
+    assert (supervision.phase, supervision.restarts_job, supervision.takes_workers) == (Phase.GRACE, False, False)
 
 
 def test_a_supervisor_without_the_scheduler_reports_its_servers() -> None:
     plan = Plan(command=(), workers=2, servers=4, share=Share(False, (1, 3)))
-    supervision, (first, second) = Supervision(plan), plan.others
+    supervision, (first, second) = not_started(plan), plan.others
     for process in plan.others:
         supervision.started(process, 0.0)
-    supervision.running()
-    assert supervision.exited(first, -9, 1.0)[0] == report(Process(Role.SERVER, 1), -9)
+    supervision.all_started()
+    assert supervision.exited(Exit(first, -9), 1.0)[0] == report(Process(Role.SERVER, 1), -9)
     assert supervision.abandoned(signal.SIGKILL) == [report(second, -9)]
     assert (supervision.phase, supervision.kills) == (Phase.OVER, True)

@@ -30,16 +30,16 @@ WAITING = "import signal; print('ready', flush=True); signal.pause()"
 
 
 class Link(SchedulerLink):
-    """Keeps what the scheduler is told, and ends the stand-in when all workers have ended."""
+    """Keeps the reports to the scheduler, and ends the stand-in when all workers have ended."""
 
     def __init__(self, endpoint: str, job: str, workers: int) -> None:
         self.port, self.job, self.workers = int(endpoint.rpartition(":")[2]), job, workers
-        self.told: list[Exited] = []
+        self.reports: list[Exited] = []
         self.closed = False
 
-    def tell(self, message: Exited) -> None:
-        self.told.append(message)
-        ended = [told.role for told in self.told].count(Role.WORKER)
+    def report(self, message: Exited) -> None:
+        self.reports.append(message)
+        ended = [exited.role for exited in self.reports].count(Role.WORKER)
         if message.role is Role.WORKER and ended == self.workers:
             with suppress(OSError), socket.create_connection(("127.0.0.1", self.port)) as connection:
                 connection.send(b"x")
@@ -52,7 +52,7 @@ class Link(SchedulerLink):
 
 
 class Result:
-    """A launch in this process: exit code, lines of output, what the scheduler was told."""
+    """A launch in this process: exit code, lines of output, the reports to the scheduler."""
 
     def __init__(self, plan: Plan, tmp_path: Path) -> None:
         self.links: list[Link] = []
@@ -100,7 +100,10 @@ print("to stderr", file=sys.stderr)
     assert living(made.job) == []
     (link,) = result.links
     assert link.closed and link.job == made.job
-    assert {(told.role, told.rank, told.code) for told in link.told} >= {(Role.WORKER, 0, 0), (Role.WORKER, 1, 0)}
+    assert {(exited.role, exited.rank, exited.code) for exited in link.reports} >= {
+        (Role.WORKER, 0, 0),
+        (Role.WORKER, 1, 0),
+    }
 
 
 def test_failing_worker(tmp_path: Path, make_plan: Planner, living: Living) -> None:
@@ -109,7 +112,7 @@ def test_failing_worker(tmp_path: Path, make_plan: Planner, living: Living) -> N
     result = Result(made, tmp_path)
     assert result.code == 3
     assert result.last == "gradkv: worker 1 exited with code 3"
-    assert result.links[0].told[0] == Exited(role=Role.WORKER, rank=1, code=3)
+    assert result.links[0].reports[0] == Exited(role=Role.WORKER, rank=1, code=3)
     assert living(made.job) == []
 
 
@@ -178,20 +181,20 @@ def test_servers_that_do_not_end_are_stopped(tmp_path: Path, make_plan: Planner,
     assert living(made.job) == []
 
 
-def test_servers_have_no_limit_while_workers_elsewhere_may_need_them(tmp_path: Path, make_plan: Planner) -> None:
+def test_servers_have_no_limit_while_remote_workers_may_need_them(tmp_path: Path, make_plan: Planner) -> None:
     program = """
 import os, socket, time
 time.sleep(0.5)
 socket.create_connection(("127.0.0.1", int(os.environ["DMLC_PS_ROOT_PORT"]))).send(b"x")
 """
-    made = make_plan("print('done')", elsewhere=1, server=(sys.executable, "-c", program), drain=0.1)
+    made = make_plan("print('done')", remote_workers=1, server=(sys.executable, "-c", program), drain=0.1)
     result = Result(made, tmp_path)
     assert (result.code, result.out) == (0, b"worker 0 | done\n")
     assert "all workers have exited" not in result.err
 
 
 def test_server_that_stands_still_is_ended_by_sigterm(tmp_path: Path, make_plan: Planner) -> None:
-    """It had to be killed, after the whole patience."""
+    """It had to be killed, after all of `kill_after`."""
     server = """
 import os, signal
 def end(*_):
@@ -205,7 +208,7 @@ os.kill(os.getpid(), signal.SIGSTOP)
     worker = (
         f"import os, sys\nif os.environ['DMLC_WORKER_ID'] == '0': open({str(tmp_path / 'ready')!r}).read(); sys.exit(3)"
     )
-    result = Result(make_plan(worker, server=(sys.executable, "-c", server), patience=10.0), tmp_path)
+    result = Result(make_plan(worker, server=(sys.executable, "-c", server), kill_after=10.0), tmp_path)
     assert (result.code, result.lines) == (3, ["server 0 | ended"])
 
 
@@ -280,6 +283,6 @@ def test_signal_handlers_and_descriptors_are_given_back(tmp_path: Path, make_pla
     assert len(list(Path("/proc/self/fd").iterdir())) == descriptors
 
 
-def test_a_program_for_torchrun_is_told_so(tmp_path: Path, make_plan: Planner) -> None:
+def test_a_program_for_torchrun_gets_a_hint(tmp_path: Path, make_plan: Planner) -> None:
     result = Result(make_plan("raise ValueError('environment variable RANK expected, but not set')"), tmp_path)
     assert f"\n  torchrun --nproc-per-node 2 --no-python {sys.executable} " in result.err

@@ -100,14 +100,14 @@ except KeyboardInterrupt:
 
 def test_second_signal_kills_at_once(start: Callable[..., Launcher], make_plan: Planner, living: Living) -> None:
     program = (
-        "import signal\ndef told(*_): print('told', flush=True)\n"
-        "signal.signal(signal.SIGINT, told)\nprint('ready', flush=True)\nwhile True: signal.pause()"
+        "import signal\ndef caught(*_): print('caught', flush=True)\n"
+        "signal.signal(signal.SIGINT, caught)\nprint('ready', flush=True)\nwhile True: signal.pause()"
     )
     launcher = start(make_plan(program, workers=1, grace=600.0))
     launcher.wait_ready()
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.process.stdout is not None
-    assert launcher.process.stdout.readline() == b"worker 0 | told\n"
+    assert launcher.process.stdout.readline() == b"worker 0 | caught\n"
     launcher.process.send_signal(signal.SIGINT)
     assert launcher.finish()[0] == 130
     assert living(launcher.job) == []

@@ -225,7 +225,7 @@ def test_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, tmp_
     assert not marker.exists(), f"seed {seed}"
 
 
-def test_the_port_for_workers_elsewhere_stands_the_same(run_job: Any, tmp_path: Path) -> None:
+def test_the_port_for_remote_workers_stands_the_same(run_job: Any, tmp_path: Path) -> None:
     messages = hostile_messages("", tmp_path / "executed", seed=1)
     messages += [[bytes(Wire().encode(JoinHeartbeat(run=1, code=-9, leaves=leaves))[0])] for leaves in (False, True)]
     env, options = {**ENV, "KVSTORE_SECRET": user_secret()}, [*NO_PAGE, "--remote-workers", "1", "--host", "127.0.0.1"]

@@ -101,19 +101,19 @@ def test_a_job_keeps_training_after_stray_bytes_at_every_socket(run_job, kind, i
             with contextlib.suppress(subprocess.TimeoutExpired):
                 job.process.wait(0.05)
         join = [sys.executable, "-m", "kvstore.server", "join", token[1], "--", sys.executable, "worker.py"]
-        with subprocess.Popen(join, cwd=job.folder, env=psutil.Process(job.process.pid).environ()) as guest:
+        with subprocess.Popen(join, cwd=job.folder, env=psutil.Process(job.process.pid).environ()) as joined:
             try:
                 job.wait_for("ready0"), job.wait_for("ready1")
-                addresses = listening_sockets(job.process, guest)
+                addresses = listening_sockets(job.process, joined)
                 ports = [address for address in addresses if not isinstance(address, str)]
                 assert len(ports) >= 4 + gossip, "scheduler, join port, dashboard, and a server or two peers"
                 assert gossip or len(addresses) > len(ports), "the server's socket for shared memory"
                 for address in addresses:
                     send_stray_bytes(address)
                 job.tell("continue")
-                assert guest.wait(PATIENCE) == 0, job.finish().output
+                assert joined.wait(PATIENCE) == 0, job.finish().output
             finally:
-                guest.terminate()
+                joined.terminate()
         result = job.finish()
     assert result.ok() == [[[1.5 if gossip else 3.0]] * 3] * 2
     assert "Traceback" not in result.output

@@ -1,4 +1,4 @@
-"""What the launcher tells ssh and the remote shell, and the ranks that it assigns."""
+"""What the launcher sends to ssh and the remote shell, and the ranks that it assigns."""
 
 import os
 import subprocess
@@ -6,8 +6,8 @@ import sys
 from dataclasses import replace
 
 from kvstore.network.messages import JoinHeartbeat
-from kvstore.server.launch.guests import Guests
 from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.ssh.login import Login
 from kvstore.server.launch.ssh.options import tunnels
 
@@ -63,12 +63,12 @@ def test_traffic_goes_through_ssh_unless_the_hosts_connect_directly():
 
 
 def test_assigned_ranks_hold_in_any_order_of_arrival_and_are_free_once_given_up():
-    guests = Guests(dead_after=10.0)
-    guests.open(Plan(command=("true",), workers=3, servers=1, elsewhere=3))
+    remote = RemoteWorkers(dead_after=10.0)
+    remote.open(Plan(command=("true",), workers=3, servers=1, remote_workers=3))
     for node, rank, local_rank in (("c", 2, 1), ("b", 1, 0), ("again", 2, 1)):
-        guests.hear(node, JoinHeartbeat(rank=rank, local_rank=local_rank))
-    assert [(guest.rank, guest.local_rank) for guest in guests.by_node.values()] == [(2, 1), (1, 0), (None, 0)]
-    guests.give_up(2)
+        remote.receive(node, JoinHeartbeat(rank=rank, local_rank=local_rank), closed_ranks=())
+    assert [(worker.rank, worker.local_rank) for worker in remote.by_node.values()] == [(2, 1), (1, 0), (None, 0)]
+    remote.give_up(2)
     for node in ("c", "again"):  # the first is a late message of the dead one
-        guests.hear(node, JoinHeartbeat(rank=2, local_rank=1))
-    assert [guest.rank for guest in guests.by_node.values()] == [None, 1, 2]
+        remote.receive(node, JoinHeartbeat(rank=2, local_rank=1), closed_ranks=())
+    assert [worker.rank for worker in remote.by_node.values()] == [None, 1, 2]

@@ -1,0 +1,50 @@
+"""The interface of an adapter, and which adapter a process uses. Start here to add a launcher.
+
+A launcher that starts all workers together and gives each its rank needs a class like `Slurm`, in a file of its own,
+and an entry in `ADAPTERS`. `startup` does the rest, and the supervisor needs no change.
+
+A launcher that restarts workers one by one keeps a `Supervised` in a long-lived process instead, as `ray` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from kvstore.config import Config
+from kvstore.launchers.place import Job, Place
+from kvstore.launchers.slurm import Slurm
+from kvstore.launchers.torchrun import Torchrun
+
+
+class Adapter(Protocol):
+    """What differs between launchers that start all workers of a job together. `timeout` is in seconds."""
+
+    place: Place
+
+    def new_job(self, config: Config) -> Job:
+        """On rank 0: return the job's id, its secret and the scheduler's port (0 for any)."""
+
+    def publish(self, job: Job, config: Config, timeout: float) -> None:
+        """On rank 0: let the other ranks find the job, whose scheduler is listening."""
+
+    def find_job(self, config: Config, defaults: Job, timeout: float) -> Job:
+        """On other ranks: return the job of rank 0. `defaults`: what this worker's own settings say of it."""
+
+    def is_first_on_machine(self, job: Job, timeout: float) -> bool:
+        """Return whether this worker starts its machine's supervisor. Rank 0 asks before it publishes the job."""
+
+
+ADAPTERS: dict[str, Callable[[Mapping[str, str]], Adapter]] = {
+    Torchrun.MARK: Torchrun,  # first, because it may run under srun
+    Slurm.MARK: Slurm,
+}
+"""Each adapter, by the environment variable that only the workers of its launcher have. The first match counts."""
+
+
+def find_adapter(environment: Mapping[str, str]) -> Adapter | None:
+    """Return the adapter of the launcher that set these variables, if any. Raises ConfigError if some are missing."""
+    for variable, make_adapter in ADAPTERS.items():
+        if variable in environment:
+            return make_adapter(environment)
+    return None

@@ -1,0 +1,314 @@
+"""The supervisor's event loop for one job: turns what happens into events for `Supervision`, and performs its actions.
+
+One thread waits for everything: the output and exits of child processes, heartbeats of `join`, signals and time.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import shlex
+import signal
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.connection import Connection
+
+import msgspec
+
+from kvstore.config import ENVIRONMENT
+from kvstore.errors import JoinError
+from kvstore.launchers.link import SchedulerLink
+from kvstore.launchers.supervised import Answer
+from kvstore.network.messages import Exited, Status
+from kvstore.server.launch.children import TICK, Children, say
+from kvstore.server.launch.exits import Exit
+from kvstore.server.launch.gateway import Gateway
+from kvstore.server.launch.output import Process, Sink
+from kvstore.server.launch.ssh.workers import SshWorkers
+from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, Phase, Restart, Say, Signal, Supervision
+from kvstore.shared_types import MUST_RESTART, Failure, Role
+
+ROSTER_EVERY = 1.0
+"""Seconds between requests for the roster, while a job is elastic or its worker 0 may need a checkpoint."""
+ROSTER_TIMEOUT = 3.0
+"""Seconds for the scheduler to answer such a request; longer than it takes to exit."""
+HANDOVER = 0.5
+"""Seconds for the scheduler to confirm the loss of this machine's servers, before they are stopped."""
+STOPPING = "stopping the job: "
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resources:
+    """What the supervisor keeps when its job restarts. `signals`: caught, and not yet handled. See `supervise`."""
+
+    out: Sink
+    err: Sink
+    signals: list[int]
+    connect: Callable[[str, str], SchedulerLink]
+    gateway: Gateway | None
+    adapter: Connection | None
+    ssh: SshWorkers | None
+
+
+class EventLoop:
+    """Runs one job, from the start of its scheduler until no process of it is left."""
+
+    def __init__(self, supervision: Supervision, resources: Resources) -> None:
+        self._supervision = supervision
+        self._plan = supervision.plan
+        self._remote = supervision.remote
+        self._resources = resources
+        self._gateway = resources.gateway
+        self._ssh = resources.ssh
+        self._children = Children(self._plan, resources.out, resources.err)
+        self._link: SchedulerLink | None = None
+        self._scheduler_port = self._plan.port
+        self._roster_due = 0.0
+        self._parent = os.getppid()
+        if self._ssh is not None:
+            self._children.selector.register(self._ssh, selectors.EVENT_READ, self._ssh.copy_output)
+        for sink in (resources.out, resources.err):
+            sink.interrupted = lambda: bool(resources.signals) or supervision.is_interrupted
+
+    def run(self, scheduler_endpoint: str | None) -> None:
+        """Run the job to its end. `scheduler_endpoint`: None if this supervisor starts the scheduler."""
+        supervision = self._supervision
+        try:
+            if scheduler_endpoint is None:
+                self._start(SCHEDULER)
+            else:
+                self._start_others(scheduler_endpoint)
+            while supervision.phase is not Phase.OVER:
+                self._children.wait(TICK)
+                self._poll()
+            if self._gateway is not None and supervision.restarts_job:
+                self._gateway.join_server.halt(run=0, text=f"{supervision.verdict}; restarting the job")
+        finally:
+            self._clean_up()
+        self._take_signals()  # a job that was interrupted meanwhile does not restart
+        if supervision.closing_message:
+            self._say(supervision.closing_message)
+            if self._children.wants_torchrun:
+                self._say(
+                    "this program creates a PyTorch process group. Start it with torchrun, which also supports "
+                    f"stores:\n  torchrun --nproc-per-node {self._plan.workers} --no-python "
+                    f"{shlex.join(self._plan.command)}"
+                )
+
+    # --- starting ----------------------------------------------------------------------------------------------------
+
+    def _start(self, process: Process) -> None:
+        on_endpoint = None
+        if process == SCHEDULER or (process.role is Role.SERVER and self._gateway is not None):
+            on_endpoint = partial(self._on_endpoint, process)
+        try:
+            self._children.start(process, self._scheduler_port, on_endpoint)
+        except OSError as error:
+            self._fail(f"cannot start {process}: {error}")
+        else:
+            self._supervision.started(process, time.monotonic())
+
+    def _on_endpoint(self, process: Process, endpoint: str) -> None:
+        if endpoint.startswith("ipc://"):  # with KVSTORE_TRANSPORT=ipc
+            return
+        port = endpoint.rpartition(":")[2]
+        if not port.isdigit():
+            sender = str(process)
+            if process == SCHEDULER:
+                sender = "the scheduler"
+            self._fail(f"expected a port from {sender}, got {endpoint!r}")
+            return
+        if self._gateway is not None:
+            self._gateway.add(process, int(port))
+        if process != SCHEDULER or self._link is not None:  # a replacement scheduler finds the others running
+            return
+        self._scheduler_port = int(port)
+        self._say(f"{self._plan.summary}; scheduler at {self._plan.host}:{port}")
+        if self._gateway is not None and self._supervision.phase is Phase.STARTING:
+            self._invite_remote_workers()
+        self._start_others(endpoint)
+
+    def _invite_remote_workers(self) -> None:
+        self._remote.open(self._plan)
+        if self._ssh is not None:
+            self._ssh.open(self._plan, self._resources.out, self._resources.err)
+        elif self._remote.running < max(self._plan.awaited, 1):  # after a restart, all may still be connected
+            self._say(self._plan.invitation(os.environ))
+
+    def _start_others(self, scheduler_endpoint: str) -> None:
+        for process in self._plan.others:
+            if self._supervision.phase is Phase.STARTING:  # otherwise the job is being stopped
+                self._start(process)
+        if self._supervision.phase is not Phase.STARTING:
+            return
+        self._link = self._resources.connect(scheduler_endpoint, self._plan.job)
+        self._supervision.all_started()
+        adapter = self._resources.adapter
+        if adapter is not None:
+            self._children.selector.register(adapter, selectors.EVENT_READ, partial(self._on_adapter, adapter))
+            self._answer_adapter(adapter)
+
+    # --- events ------------------------------------------------------------------------------------------------------
+
+    def _poll(self) -> None:
+        supervision, resources = self._supervision, self._resources
+        self._take_signals()
+        now = time.monotonic()
+        # The adapter's forked children may keep its connection open after its death.
+        if resources.adapter is not None and os.getppid() != self._parent:
+            self._perform(supervision.abandoned(signal.SIGKILL))
+        if (resources.out.broken or resources.err.broken) and not supervision.verdict:
+            self._perform(supervision.signalled(signal.SIGPIPE, now))
+        for exit in self._local_exits():
+            self._children.ignore_endpoint(exit.process)
+            if self._gateway is not None:
+                self._gateway.remove(exit.process)
+            self._on_exit(exit, now)
+        if self._gateway is not None:
+            self._poll_remote_workers(self._gateway, now)
+        self._perform(supervision.tick(now))
+
+    def _local_exits(self) -> list[Exit]:
+        exits = []
+        for process in self._supervision.alive:
+            code = self._children.exit_code(process)
+            if code is not None:
+                exits.append(Exit(process, code))
+        # Among simultaneous exits, a killed process is the cause, rather than one that complained about it.
+        return sorted(exits, key=lambda exit: exit.code)
+
+    def _poll_remote_workers(self, gateway: Gateway, now: float) -> None:
+        supervision = self._supervision
+        gateway.join_server.poll(supervision.closed_ranks())
+        for line in self._remote.take_news():
+            self._say(line)
+        for exit in self._remote.take_exits():
+            self._on_exit(exit, now)
+        follows_roster = self._plan.is_elastic or bool(self._remote.files)
+        if follows_roster and now >= self._roster_due and supervision.takes_workers:
+            supervision.update_roster(self._ask_status())
+            self._roster_due = time.monotonic() + ROSTER_EVERY
+            self._remote.follow(supervision.roster)
+            for withdrawal in self._remote.take_exits():
+                self._on_exit(withdrawal, now)
+        if self._ssh is not None:
+            self._perform(self._ssh.poll(supervision, now))
+
+    def _on_exit(self, exit: Exit, now: float) -> None:
+        """Handle the exit of any process, local or remote."""
+        supervision = self._supervision
+        if self._needs_roster(exit):
+            supervision.update_roster(self._ask_status())
+            if exit.is_remote and self._children.exit_code(SCHEDULER) == MUST_RESTART:
+                return  # the worker may have failed only for that reason, and the restarted job needs its `join`
+        suspended = [process for process in supervision.alive if self._children.is_suspended(process)]
+        self._perform(supervision.exited(exit, now, suspended))
+
+    def _needs_roster(self, exit: Exit) -> bool:
+        """Return whether the meaning of an exit depends on the roster. Asking for it may take `ROSTER_TIMEOUT`."""
+        if exit.process == SCHEDULER:
+            return exit.code == 0  # its final roster shows whether the job has finished
+        if exit.process.role is Role.SERVER or exit.is_withdrawal:
+            return False
+        # The worker may have left the job, or may never have been in it.
+        return exit.code != 0 or exit.is_remote or self._plan.is_elastic
+
+    def _take_signals(self) -> None:
+        signals = self._resources.signals
+        while signals:
+            self._perform(self._supervision.signalled(signals.pop(0), time.monotonic()))
+
+    def _ask_status(self) -> Status | None:
+        """Return the scheduler's status, or its last one if it has exited; None if there is neither."""
+        if self._link is None:
+            return None
+        deadline = time.monotonic() + ROSTER_TIMEOUT
+        while time.monotonic() < deadline:
+            # Checked before asking, so that the last status of a scheduler that exits meanwhile is still read.
+            has_exited = self._plan.has_scheduler and self._children.exit_code(SCHEDULER) is not None
+            status = self._link.ask(TICK)
+            if status is not None or has_exited:
+                return status
+        return None
+
+    # --- the adapter of torchrun, Slurm or Ray -----------------------------------------------------------------------
+
+    def _on_adapter(self, adapter: Connection) -> None:
+        """The adapter reports a replaced worker, or has died."""
+        try:
+            rank = int(adapter.recv_bytes())
+        except (EOFError, OSError):
+            self._children.selector.unregister(adapter)
+            self._perform(self._supervision.abandoned(signal.SIGKILL))
+            return
+        if self._supervision.takes_workers:
+            self._perform([Exited(role=Role.WORKER, rank=rank, code=1, replaced=True)])
+            for _ in range(2):  # a scheduler that exits because it cannot replace the worker may still answer once
+                self._supervision.update_roster(self._ask_status())
+            self._poll()
+        self._answer_adapter(adapter)
+
+    def _answer_adapter(self, adapter: Connection) -> None:
+        settings = {
+            "root_port": self._scheduler_port,
+            "snapshot_dir": self._plan.checkpoint_dir,
+            "resume": self._plan.env.get(ENVIRONMENT["resume"], ""),
+        }
+        failure = None
+        if not self._supervision.takes_workers:
+            failure = Failure.of(JoinError("the job is over"))
+        with suppress(OSError):  # it has died, which `_on_adapter` sees
+            adapter.send_bytes(msgspec.json.encode(Answer(settings, failure)))
+
+    # --- actions -----------------------------------------------------------------------------------------------------
+
+    def _perform(self, actions: Iterable[Action]) -> None:
+        supervision = self._supervision
+        for action in actions:
+            match action:
+                case Exited() if self._link is not None:
+                    self._link.report(action)
+                case Say(text):
+                    self._say(text)
+                case Signal(number):
+                    if self._gateway is not None:
+                        self._gateway.join_server.halt(signal=int(number), text=STOPPING + supervision.verdict)
+                    for worker in supervision.local_workers:
+                        self._children.send_signal(worker, number)
+                case Restart(exit) if exit.is_remote:
+                    self._remote.restart(exit)
+                case Restart(exit):
+                    self._start(exit.process)
+                case Dismiss(exit):
+                    self._remote.dismiss(exit)
+                    if self._ssh is not None:
+                        self._perform(self._ssh.dismissed(supervision, exit, time.monotonic()))
+
+    def _fail(self, text: str) -> None:
+        self._perform(self._supervision.fail(text, time.monotonic()))
+
+    def _say(self, text: str) -> None:
+        say(self._resources.err, text)
+
+    def _clean_up(self) -> None:
+        """End what is left of the job."""
+        supervision = self._supervision
+        if self._plan.share is not None and self._link is not None and supervision.exit_code:
+            self._link.ask(HANDOVER)  # its answer shows that it has passed on which servers are lost
+        if self._gateway is not None:
+            for process in supervision.alive:
+                self._gateway.remove(process)
+        if not supervision.local_workers:  # the descendants of a running worker are not left behind
+            strays = self._children.strays(supervision.alive)
+            if strays:
+                pids = ", ".join(map(str, sorted(strays)))
+                self._say(f"terminating {len(strays)} processes that the job left behind: {pids}")
+        kill_after = self._plan.kill_after
+        if supervision.kills or supervision.phase is not Phase.OVER:  # the latter: an exception is propagating
+            kill_after = 0.0
+        self._children.close(kill_after, hurries=lambda: bool(self._resources.signals))
+        if self._link is not None:
+            self._link.close()

@@ -1,0 +1,308 @@
+"""The restart policy: what follows when a process of a running job fails. Pure.
+
+    what fails      with a restart left                     without one
+    a worker        it is replaced                          the job continues if it tolerates lost workers, or stops
+    the scheduler   it is replaced, if the job has servers  the job stops
+    a server        the job restarts from its checkpoint    the job stops
+
+Each replacement or restart uses one of `--max-restarts`. A worker that fails because a server is lost counts as that
+server. The job also restarts, even without checkpoints, if the scheduler exits with `MUST_RESTART`.
+
+A remote worker's failure alone neither stops the job nor sets its exit code, since users can start another `join`.
+Nobody would do that for a worker that was started through ssh, so `ssh/workers.py` adds that case.
+
+If the workers belong to torchrun, Slurm or Ray (`Plan.share`), only the scheduler is replaced. The loss of a server
+fails the workers, and their launcher restarts the job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from kvstore.runtime.roster import SlotState
+from kvstore.server.launch.exits import Exit
+from kvstore.server.launch.output import Process
+from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.roster_view import RosterView
+from kvstore.shared_types import MUST_RESTART, Role
+
+WRONG_SETTINGS = 2
+"""Exit code of a server or scheduler that refused its options or settings. A replacement would refuse them too."""
+SAME_FAILURE = 3.0
+"""Workers that failed up to so many seconds before a server or the scheduler have failed because of it."""
+ALL_LOST = "all workers were lost"
+TOO_FEW = "too few workers were left, and none joined in time"
+
+
+@dataclass(frozen=True)
+class Continue:
+    """Continue without the process. `message` is shown now; a `failure` fails the launch when the job has ended."""
+
+    message: str = ""
+    failure: str = ""
+
+
+@dataclass(frozen=True)
+class Replace:
+    """Start another process in its place."""
+
+    message: str
+
+
+@dataclass(frozen=True)
+class RestartJob:
+    """End all processes at once, and start the job again from its last checkpoint."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class StopJob:
+    """Give the workers `grace` seconds to save, and end the job. `advice` says how it would have survived."""
+
+    reason: str
+    grace: float
+    advice: str = ""
+
+
+Decision = Continue | Replace | RestartJob | StopJob
+
+
+@dataclass(frozen=True, kw_only=True)
+class Situation:
+    """The job at the moment of an exit.
+
+    Attributes:
+        alive: the other processes that run on this machine.
+        suspended: those of them that SIGSTOP or a debugger has stopped.
+        remote_workers_run: at least one remote worker is running.
+        is_draining: the local workers have exited, so a restart of the job would be too late.
+        worker_0_vacated: it has left an elastic job on purpose.
+    """
+
+    now: float
+    roster: RosterView
+    alive: Sequence[Process]
+    suspended: Sequence[Process]
+    remote_workers_run: bool
+    is_draining: bool
+    worker_0_vacated: bool
+
+    def count(self, role: Role) -> int:
+        """Return how many processes of this role run on this machine."""
+        return sum(process.role is role for process in self.alive)
+
+
+class RestartPolicy:
+    """Decides what follows from each exit, and counts the restarts that are left."""
+
+    def __init__(self, plan: Plan, restarts_left: int) -> None:
+        self._plan = plan
+        self.restarts_left = restarts_left
+        self._workers_replaced_at: list[float] = []
+
+    def decide(self, exit: Exit, job: Situation) -> Decision:
+        if exit.process.role is Role.SCHEDULER:
+            return self._scheduler_exited(exit, job)
+        if exit.process.role is Role.SERVER:
+            return self._server_exited(exit, job)
+        return self._worker_exited(exit, job)
+
+    def took_part(self, rank: int, roster: RosterView) -> bool:
+        """Return whether a remote worker that has exited was part of the job.
+
+        One that fails before the job's first start, as with a misspelt command, only makes room for another attempt.
+        """
+        state = roster.state_of(rank)
+        if state == SlotState.JOINING:
+            return self.restarts_left < self._plan.restarts
+        return state != SlotState.VACANT
+
+    def stop(self, exit: Exit, reason: str, advice: str = "") -> StopJob:
+        """Return the decision to stop the job because of this exit."""
+        grace = self._plan.grace
+        if exit.process.role is Role.SCHEDULER or self._plan.share is not None:
+            grace += self._plan.notice  # the workers may learn of the failure only from missing heartbeats
+        return StopJob(reason, grace, advice)
+
+    # --- scheduler and servers ---------------------------------------------------------------------------------------
+
+    def _scheduler_exited(self, exit: Exit, job: Situation) -> Decision:
+        if exit.code == MUST_RESTART:
+            if job.worker_0_vacated:  # leaving uses no restart
+                return RestartJob("worker 0 left before the first round")
+            return self._service_lost(exit, job, "a lost worker cannot be replaced")
+        if exit.code == 0:
+            if not self._scheduler_gave_up(job.roster):
+                return Continue()
+            if self._plan.is_elastic and not job.roster.lost_servers:
+                return StopJob(TOO_FEW, self._plan.grace)  # a restart would only wait for joiners again
+            return self._service_lost(exit, job, _with_root_cause(ALL_LOST, exit, job))
+        reason = _with_root_cause(str(exit), exit, job)
+        # A replacement learns the state of the job from the servers and workers.
+        if self.restarts_left and job.count(Role.SERVER) and _is_recoverable(exit, job):
+            return self._replace(reason)
+        return self._service_lost(exit, job, reason)
+
+    def _scheduler_gave_up(self, roster: RosterView) -> bool:
+        """Return whether it has exited for lack of processes that it could not reach, before any worker finished."""
+        plan = self._plan
+        awaited_remote_workers = plan.remote_workers > 0 and plan.servers > 0 and plan.tolerates_lost_workers
+        return roster.all_workers_lost and (bool(roster.lost_servers) or awaited_remote_workers)
+
+    def _server_exited(self, exit: Exit, job: Situation) -> Decision:
+        if exit.code == 0:
+            return Continue()
+        return self._service_lost(exit, job, _with_root_cause(str(exit), exit, job))
+
+    def _service_lost(self, exit: Exit, job: Situation, reason: str) -> Decision:
+        if not _is_recoverable(exit, job):
+            return self.stop(exit, reason)
+        if self._spend_job_restart(exit, job.now):
+            return RestartJob(reason)
+        return self.stop(exit, reason, self._advice(exit))
+
+    # --- workers -----------------------------------------------------------------------------------------------------
+
+    def _worker_exited(self, exit: Exit, job: Situation) -> Decision:
+        plan = self._plan
+        is_missed = self._is_missed(exit, job.roster)
+        if plan.is_elastic and job.roster.awaits_start and not exit.is_remote and not job.is_draining:
+            # The start of an elastic job needs all local workers.
+            too_early = f"{exit} before the job had started"
+            if exit.code == 0:
+                return StopJob(f"{too_early}. --max-workers is for scripts that create a store and use LocalSteps", 0.0)
+            if not self.restarts_left:
+                return StopJob(too_early, 0.0)
+        if exit.code == 0:
+            return Continue()
+
+        halts_job = is_missed and self._halts_job(exit, job)
+        counts_as_failure = halts_job or not exit.is_remote
+        if counts_as_failure:
+            reason = _with_root_cause(str(exit), exit, job)
+        else:
+            reason = f"{exit} on its machine"
+
+        if halts_job and self._spend_job_restart(exit, job.now):
+            return RestartJob(reason)
+        if is_missed and counts_as_failure and (job.roster.lost_servers or not plan.tolerates_lost_workers):
+            if halts_job:
+                return self.stop(exit, reason, self._advice(exit))
+            return self.stop(exit, reason)
+        if is_missed and exit.was_cut_off and (plan.restarts or plan.is_elastic):
+            # This uses no restart, because one outage may hit more workers than the job has restarts.
+            return Replace(f"{reason}, which stopped responding; restarting it")
+        if is_missed and self.restarts_left and self._others_train(job):
+            self._workers_replaced_at.append(job.now)
+            return self._replace(reason)
+
+        if not counts_as_failure:
+            return Continue(message=reason)
+        if job.roster.state_of(exit.process.rank) == SlotState.LEFT:
+            return Continue(failure=f"{reason} after it had left the job")
+        if not is_missed:
+            return Continue(failure=reason)
+        return self._continue_without(exit, job, reason)
+
+    def _is_missed(self, exit: Exit, roster: RosterView) -> bool:
+        """Return whether the job still needed this worker, so that a replacement or a restart would be of use."""
+        rank = exit.process.rank
+        if roster.state_of(rank) == SlotState.LEFT:
+            return False
+        if exit.is_remote:
+            return self.took_part(rank, roster) and not exit.join_exits and not roster.is_final
+        if roster.is_final:  # the scheduler has exited first; it was too early only if a lost server failed all workers
+            return bool(roster.lost_servers) and roster.all_workers_lost
+        return True
+
+    def _halts_job(self, exit: Exit, job: Situation) -> bool:
+        """Return whether a worker has failed for lack of a server or the scheduler, or was the last one and killed."""
+        if not _is_recoverable(exit, job):
+            return False
+        if job.roster.lost_servers:
+            return True
+        if exit.code > 0:
+            return any(process.role is not Role.WORKER for process in job.suspended)
+        return not self._others_train(job)
+
+    def _continue_without(self, exit: Exit, job: Situation, reason: str) -> Decision:
+        """Decide on a worker that is not replaced, in a job that tolerates lost workers."""
+        plan, local_workers = self._plan, job.count(Role.WORKER)
+        if not self._others_train(job):
+            return Continue(failure=reason)
+        if local_workers + plan.remote_workers < plan.min_workers:
+            return self.stop(exit, f"{reason}; fewer than {plan.min_workers} workers are left", self._used_up())
+        if local_workers or job.remote_workers_run:
+            message = f"{reason}; the others continue{self._used_up()}"
+        else:
+            message = f"{reason}; waiting for workers on other machines{self._used_up()}"
+        if plan.is_elastic:  # its exit code says only whether the training finished
+            return Continue(message)
+        return Continue(message, failure=reason)
+
+    def _others_train(self, job: Situation) -> bool:
+        return job.count(Role.WORKER) > 0 or self._plan.remote_workers > 0
+
+    # --- the count of restarts ---------------------------------------------------------------------------------------
+
+    def _replace(self, reason: str) -> Replace:
+        self.restarts_left -= 1
+        return Replace(f"{reason}; starting a replacement")
+
+    def _spend_job_restart(self, exit: Exit, now: float) -> bool:
+        """Use one restart for the whole job, if it can restart. Return whether it does."""
+        is_requested = exit.process.role is Role.SCHEDULER and exit.code == MUST_RESTART
+        # One failure costs one restart, so refund those that were spent on the workers that it made fail.
+        for replaced_at in self._workers_replaced_at:
+            if is_requested or now - replaced_at <= SAME_FAILURE:
+                self.restarts_left += 1
+        can_restart = self._plan.share is None and (is_requested or bool(self._plan.checkpoint_dir))
+        if not can_restart or not self.restarts_left:
+            return False
+        self.restarts_left -= 1
+        return True
+
+    def _used_up(self) -> str:
+        """Return a sentence to append if the job had restarts and has none left; else ''."""
+        if self._plan.restarts and not self.restarts_left:
+            return f". The job has used up --max-restarts {self._plan.restarts}"
+        return ""
+
+    def _advice(self, exit: Exit) -> str:
+        """Return a sentence to append, with the settings that would have let the job survive this exit."""
+        plan = self._plan
+        if plan.gossip:
+            return ""  # a gossip job has no checkpoints: each worker holds a whole model
+        scheduler_crashed = exit.process.role is Role.SCHEDULER and exit.code not in (0, MUST_RESTART)
+        if plan.share is not None:
+            if scheduler_crashed and plan.restarts:
+                return f". It has been replaced {plan.restarts} times"
+            if scheduler_crashed:
+                return ". With KVSTORE_MAX_RESTARTS=N, it is replaced while training continues"
+            if plan.checkpoint_dir:
+                return "; the job will resume from its last checkpoint when its workers are restarted"
+            return ". With KVSTORE_CHECKPOINT_DIR=DIR, restarted workers resume from the last checkpoint"
+        if self._used_up():
+            return self._used_up()
+        if scheduler_crashed:
+            return ". With --max-restarts N, it is replaced while training continues"
+        if plan.checkpoint_dir:
+            return ". With --max-restarts N, the job resumes from its last checkpoint automatically"
+        return ". With --checkpoint-dir DIR and --max-restarts N, the job resumes from its last checkpoint"
+
+
+def _is_recoverable(exit: Exit, job: Situation) -> bool:
+    """Return whether new servers or a new scheduler could help."""
+    return not job.is_draining and exit.code != WRONG_SETTINGS
+
+
+def _with_root_cause(text: str, exit: Exit, job: Situation) -> str:
+    """Name the suspended or unreachable processes first, since the one that failed for lack of them is not to blame."""
+    if job.suspended and exit.code > 0:
+        return f"{', '.join(map(str, job.suspended))} was suspended by a signal; then {text}"
+    unreachable = [str(server) for server in job.roster.lost_servers if server in job.alive]
+    if unreachable:
+        return f"the scheduler could not reach {', '.join(unreachable)}; then {text}"
+    return text

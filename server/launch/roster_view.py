@@ -1,0 +1,65 @@
+"""The supervisor's read-only copy of the scheduler's roster: its only source for who is present, lost or has left."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from kvstore.launchers.link import LAST
+from kvstore.network.messages import ProcessStatus, Status
+from kvstore.runtime.roster import SlotState
+from kvstore.server.launch.output import Process
+from kvstore.shared_types import Role
+
+
+@dataclass(frozen=True)
+class RosterView:
+    """The latest roster that the scheduler has reported. The default knows nothing.
+
+    Attributes:
+        slots: one for each worker and server; empty until the job is known to have started.
+        awaits_start: the scheduler has just answered that the job has not started.
+        is_final: the scheduler sent it as it exited, because no worker is in the job any more.
+    """
+
+    slots: tuple[ProcessStatus, ...] = ()
+    awaits_start: bool = False
+    is_final: bool = False
+
+    def updated(self, status: Status | None) -> RosterView:
+        """Return the view after the scheduler's answer, or after it has failed to answer (None)."""
+        if status is None:
+            return replace(self, awaits_start=False)  # the job may have started since the last answer
+        if any(slot.state != SlotState.JOINING for slot in status.processes):
+            return RosterView(tuple(status.processes), is_final=status.sequence == LAST)
+        if self.has_started:
+            return self  # the answer comes from a replacement scheduler, with which nobody has registered yet
+        return RosterView(awaits_start=True)
+
+    @property
+    def has_started(self) -> bool:
+        return bool(self.slots)
+
+    def state_of(self, rank: int) -> str | None:
+        """Return the `SlotState` of a worker (in a gossip job, the phase of an active one); None if it is unknown."""
+        if self.awaits_start:
+            return SlotState.JOINING
+        for slot in self.slots:
+            if slot.role is Role.WORKER and slot.rank == rank:
+                return slot.state
+        return None
+
+    def workers(self, state: SlotState) -> dict[int, ProcessStatus]:
+        """Return the workers' slots that are in this state, by rank."""
+        return {slot.rank: slot for slot in self.slots if slot.role is Role.WORKER and slot.state == state}
+
+    @property
+    def lost_servers(self) -> list[Process]:
+        """Their processes may still be running, behind a link that is down."""
+        lost = [slot for slot in self.slots if slot.state == SlotState.LOST]
+        return [Process(slot.role, slot.rank) for slot in lost if slot.role is Role.SERVER]
+
+    @property
+    def all_workers_lost(self) -> bool:
+        """Whether the job is over although no worker has finished."""
+        states = {slot.state for slot in self.slots if slot.role is Role.WORKER}
+        return self.is_final and states <= {SlotState.LOST, SlotState.VACANT}
