@@ -64,7 +64,7 @@ class Extension:
         for cycle in self.cycles.values():
             cycle.save(Path(directory))
             if isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1:  # so all ranks are known to be here
-                cycle.local.kvstore.barrier()  # unlike the script's next collective, it outlasts a slow download
+                cycle.local.kvstore.barrier()  # unlike the script's next collective, it survives a slow download
 
     def _check_all_ranks_save(self, directory: Path) -> None:
         """Many scripts call `save_state` in the main process only, which loses the state of the others."""

@@ -14,7 +14,7 @@ from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
-from kvstore.bindings.frameworks.wrappers import unwrapped
+from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
@@ -63,7 +63,7 @@ def use_local_steps(
 
     Args:
         model, optimizer: what `accelerator.prepare` returned. Of several optimizers, pass the one that steps last.
-        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`.
+        sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`, except `ddp`.
 
     Raises:
         NotSupportedError: DeepSpeed, FSDP1 or model parallelism is enabled.
@@ -88,9 +88,23 @@ def use_local_steps(
         prepared = internals.prepared(accelerator)
         return [ReplicaState(prepared.optimizers, prepared.schedulers, accelerator.scaler)]
 
-    started = cycle.start(Training(model, accelerator.device, checks.LAUNCH, replica_state, extension.patches))
+    training = Training(
+        model,
+        accelerator.device,
+        checks.LAUNCH,
+        replica_state=replica_state,
+        cleanup=extension.patches,
+        optimizers=lambda: internals.prepared(accelerator).optimizers,
+        ddp=_ddp_of(accelerator, model),
+    )
+    started = cycle.start(training)
     if started:
         extension.add(module, cycle)
+        # A script may prepare its model again, with a new optimizer, after it has unfrozen layers.
+        internals.after_prepare(extension.patches, accelerator, "prepare_model", cycle.add_ddp)
+        internals.after_prepare(
+            extension.patches, accelerator, "prepare_optimizer", lambda _: cycle.update_optimizers()
+        )
         if internals.uses_fsdp2(accelerator):
             extension.patches.wrap(accelerator, "save_state", internals.save_first_replica)
         _warn_of_setup(internals.prepared(accelerator), module)
@@ -135,6 +149,15 @@ def _check_arguments(accelerator: Any, model: nn.Module) -> None:
         raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
     if not isinstance(model, nn.Module):
         raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
+
+
+def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
+    """Return `Training.ddp`."""
+    wrappers = ddp_around(model)
+    if wrappers or accelerator.num_processes == 1 or internals.uses_fsdp2(accelerator):
+        return wrappers
+    # The script has passed the inner module, or a container. The accelerator keeps no reference to its wrappers.
+    return None
 
 
 def _warn_of_setup(prepared: internals.Prepared, module: nn.Module) -> None:

@@ -4,7 +4,7 @@
 |---|---|---|
 | `_models`, `_optimizers`, `_schedulers`, `_dataloaders` | read | nothing else lists what `prepare` has returned |
 | `load_state` | wrapped | its hook runs before the model is loaded |
-| `log`, `free_memory` | wrapped | they have no hook |
+| `log`, `free_memory`, `prepare_optimizer`, `prepare_model` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
@@ -24,11 +24,12 @@ from typing import Any, NamedTuple
 from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
+_WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model")
 
 
 def check(accelerator: Any) -> None:
     """Raise NotSupportedError if this version of accelerate lacks one of the members."""
-    require("accelerate", accelerator, *_PREPARED, "load_state", "log", "free_memory", "prepare_model", "ddp_handler")
+    require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "ddp_handler")
     require("accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher")
 
 
@@ -117,6 +118,17 @@ def after_update(patches: Patches, accelerator: Any, optimizer: Any, callback: C
         return result
 
     patches.wrap(optimizer, "step", step)
+
+
+def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Callable[[Any], None]) -> None:
+    """Call `callback` with each result of `prepare_model` or `prepare_optimizer`, which `prepare` calls too."""
+
+    def prepare(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        callback(result)
+        return result
+
+    patches.wrap(accelerator, name, prepare)
 
 
 def skip_initial_broadcast(accelerator: Any, condition: Callable[[], bool]) -> None:

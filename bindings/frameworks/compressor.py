@@ -40,7 +40,7 @@ class Compressor(LifeCycle):
     """Each new DDP wrapper or FSDP2 model gets a hook that starts from scratch, unless a checkpoint is restored."""
 
     def __init__(self, compression_params: Compression = AUTO, exempt: Patterns = (), number: int = 0) -> None:
-        """Arguments and errors: as `codec_hook`. `number` tells apart the models that share a checkpoint."""
+        """Arguments and errors: as `codec_hook`. `number` distinguishes the models that share a checkpoint."""
         # This validates the codec; `attach` replaces it.
         self._hook: CodecHook | Reducer = CodecHook(compression_params, None, Names())
         self._compression_params = codec_fields(compression_params)

@@ -37,6 +37,10 @@ class Training:
     """Returns the objects with `state_dict` that differ between replicas. Frameworks save only those of rank 0."""
     cleanup: ExitStack = field(default_factory=ExitStack)
     """The binding closes it when the run ends, which undoes the life cycle's changes to the model."""
+    optimizers: Callable[[], Sequence[Any]] | None = None
+    """Returns the framework's current optimizers, with their wrappers. None: the binding does not know them."""
+    ddp: Sequence[nn.Module] | None = None
+    """The DDP wrapper around the model, if there is one. None: the binding does not know."""
 
 
 class LifeCycle(ABC):

@@ -14,7 +14,8 @@ import torch.distributed as dist
 
 from kvstore import joined, store_name
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
-from kvstore.bindings.frameworks.wrappers import unwrapped
+from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.sharding import independent_replicas
 from kvstore.errors import ParameterError, nearest_first
@@ -24,6 +25,8 @@ log = logging.getLogger("kvstore")
 
 _using_job: list[LocalSteps] = []
 """The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
+_FROM_FRAMEWORK = ("optimizer", "ddp")
+"""The arguments of `LocalSteps` that are not settings, because each run has its own."""
 
 
 class LocalTraining(LifeCycle):
@@ -33,7 +36,11 @@ class LocalTraining(LifeCycle):
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         """`settings`: keyword arguments of `LocalSteps`. Raises ParameterError for a name that it does not take."""
-        known = list(inspect.signature(LocalSteps).parameters)[1:]
+        for name in _FROM_FRAMEWORK:
+            if name in settings:
+                text = f"{name} is not a setting here, because the binding takes it from the framework: remove it"
+                raise ParameterError(text, parameter=name)
+        known = [name for name in inspect.signature(LocalSteps).parameters if name not in ("model", *_FROM_FRAMEWORK)]
         for name in settings.keys() - set(known):
             listed = ", ".join(nearest_first(name, known))
             text = f"LocalSteps has no setting {name!r}; available, closest first: {listed}"
@@ -63,11 +70,29 @@ class LocalTraining(LifeCycle):
             self._open.pop().close()
         with ExitStack() as stack:
             stack.enter_context(independent_replicas(training.model))
-            self.local = LocalSteps(unwrapped(training.model), **defaults | self._settings)
+            # The keys are named after the inner module, so that checkpoints do not depend on the wrappers.
+            self.local = LocalSteps(
+                unwrapped(training.model),
+                optimizer=_inner_optimizers(training),
+                ddp=training.ddp,
+                **defaults | self._settings,
+            )
             training.cleanup.push(stack.pop_all())
         self._open.append(self.local)
         self._training, self.unfinished = training, False
         return True
+
+    def update_optimizers(self) -> None:
+        """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""
+        optimizers = _inner_optimizers(self._training)
+        if optimizers is not None and self.local in self._open:
+            self.local.add_optimizer(*optimizers)
+
+    def add_ddp(self, model: torch.nn.Module) -> None:
+        """Pass on the DDP wrapper of a model that the framework has wrapped during the run, if it is this run's."""
+        if unwrapped(model) is unwrapped(self._training.model) and self.local in self._open:
+            for ddp in ddp_around(model):
+                self.local.add_ddp(ddp)
 
     def step(self) -> None:
         self.unfinished = True
@@ -114,6 +139,17 @@ class LocalTraining(LifeCycle):
             source,
         )
         self.local.restart(steps)
+
+
+def _inner_optimizers(training: Training) -> list[torch.optim.Optimizer] | None:
+    """Return the argument `optimizer` of `LocalSteps`."""
+    if training.optimizers is None:
+        return None
+    try:
+        return [unwrap(optimizer) for optimizer in training.optimizers()]
+    except ParameterError:
+        # Frameworks also take a script's own class that combines several optimizers. Only a search finds those.
+        return None
 
 
 def warn_of_single_process(remedy: str) -> None:

@@ -40,6 +40,23 @@ def changed(package: str, member: str) -> NotSupportedError:
     )
 
 
+def view_of(owner: Any, **attributes: Any) -> Any:
+    """Return an object that shares the methods and the state of `owner`, but has other values for these attributes.
+
+    Unlike a patch, it affects only the code that is given the view.
+    """
+    # A property takes precedence over the entry in `__dict__`, which the two objects share.
+    properties = {name: _constant_property(value) for name, value in attributes.items()}
+    view_class = type(type(owner).__name__, (type(owner),), properties)
+    view: Any = object.__new__(view_class)
+    view.__dict__ = owner.__dict__
+    return view
+
+
+def _constant_property(value: Any) -> property:
+    return property(lambda self: value)
+
+
 class Patches(contextlib.ExitStack):
     """Changes to single objects, never to their classes. `close` undoes them."""
 

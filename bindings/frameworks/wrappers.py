@@ -19,6 +19,14 @@ def unwrapped(model: nn.Module) -> nn.Module:
     return model
 
 
+def ddp_around(model: nn.Module) -> list[nn.Module]:
+    """Return the DDP wrapper that `unwrapped` removes, or an empty list."""
+    model = uncompiled(model)
+    if isinstance(model, nn.parallel.DistributedDataParallel):
+        return [model]
+    return []
+
+
 def sharding_of(model: nn.Module) -> str | None:
     """Return 'DeepSpeed', 'FSDP1' or 'FSDP2' if one of them manages the model."""
     if type(uncompiled(model)).__module__.partition(".")[0] == "deepspeed":

@@ -22,13 +22,15 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.replica_state import ReplicaState
+from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
-from kvstore.bindings.huggingface.internals import TrainerRun, find_trainer, has_callback
+from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of, optimizers_of
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
+from kvstore.compat import trainer_search
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
@@ -51,11 +53,42 @@ class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # trans
 
     def __init__(self, cycle: Cycle) -> None:
         self._cycle = cycle
+        self._attached: AttachedTrainer | None = None
         self._run: TrainerRun | None = None
         self._saved: Path | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_cycle": copy.copy(self._cycle), "_run": None}
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_attached": None, "_run": None}
+
+    def attach(self, trainer: Any) -> None:
+        """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
+
+        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`.
+        A callback serves one Trainer at a time, and a copy of it is not attached.
+
+        Raises:
+            ParameterError: `trainer` is not a Trainer of transformers.
+            ConfigError: the Trainer has another callback of this class.
+            NotSupportedError: this version of transformers lacks something that the callback needs.
+        """
+        if not hasattr(type(trainer), "add_callback"):
+            raise refused("trainer", type(trainer).__name__, "an instance of transformers.Trainer")
+        present = callbacks_of(trainer, type(self))
+        if any(callback is not self for callback in present):
+            raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
+        self._close()
+        if self._attached is not None:
+            self._attached.close()
+        self._attached = AttachedTrainer(trainer)
+        self._prepare(trainer)
+        if not present:
+            trainer.add_callback(self)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Prepare a Trainer that got this callback in its constructor, as `attach` does."""
+        trainer = trainer_search.find_trainer(state)
+        if trainer is not None:
+            self._prepare(trainer)
 
     def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Make sure that the checkpoint has the callback's state, also if a Trainer saves in a way of its own."""
@@ -66,6 +99,19 @@ class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # trans
             log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
         if self._saved != directory:
             self._before_save()
+
+    def _prepare(self, trainer: Any) -> None:
+        """Change how the Trainer will wrap its model. A second call changes nothing more."""
+        raise NotImplementedError
+
+    def _new_run(self, state: Any) -> TrainerRun | None:
+        """Return the run that calls `on_train_begin` now, or None if something other than a Trainer calls it."""
+        if self._attached is not None and self._attached.trainer.state is state:
+            return TrainerRun(self._attached.trainer, self._attached.train_arguments)
+        trainer = trainer_search.find_trainer(state)
+        if trainer is None:
+            return None
+        return TrainerRun(trainer, trainer_search.find_train_arguments(state))
 
     def _extend(self, run: TrainerRun) -> None:
         self._run, self._saved = run, None
@@ -93,6 +139,8 @@ class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # trans
 class CompressionCallback(_Callback[Compressor]):
     """Replaces the Trainer's all-reduce of gradients by a compressed one. In a single process it only logs a warning.
 
+    Add it with `CompressionCallback().attach(trainer)`.
+
     Args:
         compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
     """
@@ -100,10 +148,8 @@ class CompressionCallback(_Callback[Compressor]):
     def __init__(self, compression_params: Compression = AUTO, *, exempt: Patterns = ()) -> None:
         super().__init__(Compressor(compression_params, exempt))
 
-    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Have FSDP2 shard the model within each machine, unless the Trainer has a `parallelism_config`."""
-        if (trainer := find_trainer(state)) is not None:
-            choose_mesh(trainer.accelerator)
+    def _prepare(self, trainer: Any) -> None:
+        choose_mesh(trainer.accelerator)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Register the hook, and load its state if the Trainer resumes.
@@ -115,11 +161,11 @@ class CompressionCallback(_Callback[Compressor]):
                 process group.
         """
         self._close()
-        run = TrainerRun.find(state)
+        run = self._new_run(state)
         if run is None:
             raise ConfigError("CompressionCallback needs a Trainer: in a loop of your own, use codec_hook")
         trainer = run.trainer
-        if has_callback(trainer, LocalStepsCallback):
+        if callbacks_of(trainer, LocalStepsCallback):
             raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")
         checks.check_compression(trainer.accelerator, trainer.model_wrapped)
         if run.resumed_from is not None:
@@ -142,13 +188,28 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     load the same model on all workers. In a single process the callback only logs a warning.
 
     Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
+    Add it with `LocalStepsCallback(sync_every=100).attach(trainer)`.
 
     Args:
         sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`. `every` is an alias of `sync_every`.
+            `optimizer` and `ddp` come from the Trainer.
+        gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
+            That is wrong for code that needs the values of all ranks, for example to index them by its rank. By
+            default it applies only to the methods of TRL's SFT, DPO, KTO and reward trainers.
     """
 
-    def __init__(self, every: int | None = None, *, sync_every: int | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        every: int | None = None,
+        *,
+        sync_every: int | None = None,
+        gather_within_replica: bool = False,
+        **settings: Any,
+    ) -> None:
+        if not isinstance(gather_within_replica, bool):
+            raise refused("gather_within_replica", repr(gather_within_replica), "True or False")
         super().__init__(LocalTraining(settings | {"every": every, "sync_every": sync_every}))
+        self._gather_within_replica = gather_within_replica
         self._round_deadline = settings.get("round_deadline")
         self._started = False
         self._collectives: DeferredCollectives | None = None
@@ -158,14 +219,10 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_started": False, "_collectives": None}
 
-    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Keep DDP from broadcasting the whole model at the start: `LocalSteps` sends only what differs.
-
-        Have FSDP2 shard the model within each replica, unless the Trainer has a `parallelism_config`.
-        """
-        if (trainer := find_trainer(state)) is not None:
-            skip_initial_broadcast(trainer.accelerator, partial(has_callback, trainer, LocalStepsCallback))
-            choose_mesh(trainer.accelerator, self._cycle.replica_size)
+    def _prepare(self, trainer: Any) -> None:
+        # DDP would broadcast the whole model at the start, while `LocalSteps` sends only what differs.
+        skip_initial_broadcast(trainer.accelerator, partial(_uses_local_steps, trainer))
+        choose_mesh(trainer.accelerator, self._cycle.replica_size)
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
         """Join the job, and load this replica's state if the Trainer resumes.
@@ -181,18 +238,27 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             raise refused("round_deadline", self._round_deadline, allowed)
         self._close()
         first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
-        if (run := TrainerRun.find(state)) is None:
+        run = self._new_run(state)
+        if run is None:
             log.warning("no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored with one")
             training = Training(model, torch.device("cpu"), checks.LAUNCH)
         else:
             checks.check_local_steps(run.trainer.accelerator, model, self._cycle.replica_size)
-            training = Training(model, args.device, checks.LAUNCH, partial(_replica_state, run.trainer), run)
+            training = Training(
+                model,
+                args.device,
+                checks.LAUNCH,
+                replica_state=partial(_replica_state, run.trainer),
+                cleanup=run,
+                optimizers=partial(optimizers_of, run.trainer),
+                ddp=ddp_around(run.trainer.model_wrapped),
+            )
         self._started = self._cycle.start(training, sync_frozen=args.world_size > 1)
         if not self._started:
             return
         local, self._run = self._cycle.local, run  # if restoring fails, the next run closes this one
         if args.world_size > 1:
-            TRAINING_UNFINISHED.set()  # no event tells a callback of an exception
+            TRAINING_UNFINISHED.set()  # the Trainer has no event for an exception
         elif first:
             _warn_of_shared_gpus(args, local)
         local.register_state(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
@@ -203,10 +269,17 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             run.save_first_replica()
             if args.world_size > 1:
                 loader = others.get("train_dataloader")
-                self._collectives = DeferredCollectives(run, loader, self._cycle.sync_every, local.replica_group)
+                self._collectives = DeferredCollectives(
+                    run, loader, self._cycle.sync_every, local.replica_group, self._gather_within_replica
+                )
             _warn_of_evaluation(args, state, self._cycle.sync_every)
         if local.steps:  # the job resumed from a periodic checkpoint, or this worker replaces a lost one
             state.global_step = local.steps
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Follow a callback that has replaced the Trainer's optimizer."""
+        if self._started:
+            self._cycle.update_optimizers()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Count the step, also one that the gradient scaler skipped. A round waits for the other replicas."""
@@ -272,7 +345,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             self._finish_resumably(run)
         if (saved := self._state_before_finish(run.trainer.state.global_step)) is None:
             super()._before_save()
-            if run.trainer.args.world_size > 1:  # unlike the process group's barrier, it outlasts a slow download
+            if run.trainer.args.world_size > 1:  # unlike the process group's barrier, it survives a slow download
                 self._cycle.local.kvstore.barrier()
             return
         self._saved = run.checkpoint_dir
@@ -288,6 +361,10 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     def _flush(self) -> None:
         if self._collectives is not None:
             self._collectives.flush()
+
+
+def _uses_local_steps(trainer: Any) -> bool:
+    return bool(callbacks_of(trainer, LocalStepsCallback))
 
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:

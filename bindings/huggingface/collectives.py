@@ -2,46 +2,100 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import logging
 from collections.abc import Callable
 from functools import partial
 from statistics import fmean
-from types import FrameType
 from typing import Any
 
 import torch
 
 from kvstore.bindings.accelerate.checks import warn_of_dispatching
+from kvstore.bindings.frameworks.patches import view_of
 from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics
-from kvstore.bindings.huggingface.rank_use import callers_use_rank, method_uses_rank
+from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
 from kvstore.bindings.torch.local_steps.replica import Replica
 
 log = logging.getLogger("kvstore")
 
 
-class DeferredCollectives:
-    """Changes the Trainer of several processes until the run closes. `flush` makes the collectives that it deferred.
+class StepCollectives:
+    """Decides which processes the accelerator's collectives cover during a training step, until the run closes.
 
-    In a training step, the accelerator's collectives cover only the replica, unless the code computes with its rank.
+    | caller | covers |
+    |---|---|
+    | the methods of a known trainer; see `known_trainers.py` | the replica |
+    | any other code, with `gather_within_replica` | the replica |
+    | any other code | all processes, with one warning |
+
+    Attributes:
+        narrowed: whether a collective has covered only the replica since this was last reset.
     """
 
-    def __init__(self, run: TrainerRun, loader: Any, sync_every: int, replica: Replica) -> None:
+    def __init__(self, run: TrainerRun, replica: Replica, gather_within_replica: bool) -> None:
+        self.narrowed = False
+        self._trainer = trainer = run.trainer
+        self._within_replica = WithinReplica(replica)
+        self._gather_within_replica = gather_within_replica
+        self._in_step = False
+        self._warned = False
+        self._narrowed_trainer: Any = None
+        if is_known(type(trainer)) and "training_step" not in vars(trainer):
+            # The model, its hooks and `compute_loss_func` run within the step too, and are the user's code. They can
+            # reach only the real accelerator, so just the trainer's own methods get the narrowed one.
+            collectives = {name: partial(self._narrowed_collective, name) for name in COLLECTIVES}
+            self._narrowed_trainer = view_of(trainer, accelerator=view_of(trainer.accelerator, **collectives))
+        run.around_training_step(self._training_step)
+        for name in COLLECTIVES:
+            run.around_collective(name, partial(self._collective, name))
+
+    def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._in_step = True
+        try:
+            if self._narrowed_trainer is None:
+                return method(*args, **kwargs)
+            return type(self._trainer).training_step(self._narrowed_trainer, *args, **kwargs)
+        finally:
+            self._in_step = False
+
+    def _collective(self, name: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._in_step and self._trainer.model.training:  # a step may run an evaluation
+            if self._gather_within_replica:
+                return self._narrowed_collective(name, *args, **kwargs)
+            self._warn_once(name)
+        return method(*args, **kwargs)
+
+    def _narrowed_collective(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        self.narrowed = True
+        return getattr(self._within_replica, name)(*args, **kwargs)
+
+    def _warn_once(self, name: str) -> None:
+        if self._warned or self._trainer.args.process_index != 0:
+            return
+        self._warned = True
+        log.warning(
+            "a training step of %s calls accelerator.%s, which waits for all machines. If no code in the step needs "
+            "the values of all ranks, for example to index them by its rank, pass gather_within_replica=True to "
+            "LocalStepsCallback",
+            type(self._trainer).__name__,
+            name,
+        )
+
+
+class DeferredCollectives:
+    """Changes the Trainer of several processes until the run closes. `flush` makes the collectives that it deferred."""
+
+    def __init__(
+        self, run: TrainerRun, loader: Any, sync_every: int, replica: Replica, gather_within_replica: bool
+    ) -> None:
         self._trainer, args = run.trainer, run.trainer.args
         self._tokens = 0
         """Counted by this process, and not yet added to `state.num_input_tokens_seen`."""
         self._counts_tokens = False
         self._replica, self._trl = replica, TrlMetrics(run.trainer)
-        self._step_frame: FrameType | None = None
-        """While a training step runs, the frame that has called it."""
-        self._narrowed = False
-        """Whether a collective has stayed within the replica since the last flush."""
-        if not method_uses_rank(type(run.trainer), "training_step"):
-            run.around_training_step(self._training_step)
-            for name in COLLECTIVES:
-                run.around_collective(name, partial(self._collective, getattr(WithinReplica(replica), name)))
+        self._step_collectives = StepCollectives(run, replica, gather_within_replica)
         run.set(args, "average_tokens_across_devices", False)
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
@@ -62,26 +116,17 @@ class DeferredCollectives:
         if self._trl.present:
             self._merge_trl_metrics()
 
-    def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._step_frame = inspect.currentframe()
-        try:
-            return method(*args, **kwargs)
-        finally:
-            self._step_frame = None
-
-    def _collective(self, narrow: Callable[..., Any], method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._step_frame is None or not self._trainer.model.training or callers_use_rank(self._step_frame):
-            return method(*args, **kwargs)
-        self._narrowed = True
-        return narrow(*args, **kwargs)
-
     def _merge_trl_metrics(self) -> None:
         """Give all processes the job's token count, and the mean over processes of each value that awaits a log."""
-        position = self._replica.position if self._narrowed else self._trainer.args.process_index
-        tokens, self._narrowed = (
-            self._trl.new_tokens if position == 0 else 0,
-            False,
-        )  # once for each group that gathered
+        # All processes that gathered together have counted the same tokens, so only the first of them reports.
+        if self._step_collectives.narrowed:
+            is_first = self._replica.position == 0
+        else:
+            is_first = self._trainer.args.process_index == 0
+        self._step_collectives.narrowed = False
+        tokens = 0
+        if is_first:
+            tokens = self._trl.new_tokens
         counts, pending = zip(*self._gather_json([tokens, self._trl.pending]), strict=True)
         merged = {}
         for name in sorted(set().union(*pending)):

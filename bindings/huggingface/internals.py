@@ -1,15 +1,15 @@
-"""Everything that the callbacks read privately from the Trainer, or patch in it. `TrainerRun.find` checks it.
+"""Everything that the callbacks read privately from the Trainer, or patch in it. `TrainerRun` checks it.
 
 | member | use | why no public hook serves |
 |---|---|---|
-| the Trainer | found on the call stack | callbacks get neither the DDP wrapper nor the accelerator |
-| `resume_from_checkpoint`, `trial` | read from the call stack | callbacks are not told of a resume |
+| `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
 | `log` | wrapped | `on_log` runs after the loggers |
 | `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
 | `training_step`, and the accelerator's collectives | wrapped | they take no process group |
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
+| `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
 | `callback_handler` | read | nothing else lists the callbacks |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
@@ -17,9 +17,7 @@
 
 from __future__ import annotations
 
-import inspect
-import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -27,61 +25,65 @@ from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
 from kvstore.bindings.frameworks.patches import Patches, changed, require, require_for_fsdp2
 
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
-_VARIABLES = ("resume_from_checkpoint", "trial")
+_TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
 
 
-def find_trainer(state: Any) -> Any:
-    """Return the Trainer that has this state and is calling a callback, or None."""
-    return next((variables["self"] for variables in _trainer_frames(state)), None)
+def callbacks_of(trainer: Any, kind: type) -> list[Any]:
+    return [callback for callback in trainer.callback_handler.callbacks if isinstance(callback, kind)]
 
 
-def has_callback(trainer: Any, kind: type) -> bool:
-    return any(isinstance(callback, kind) for callback in trainer.callback_handler.callbacks)
+def optimizers_of(trainer: Any) -> list[Any]:
+    """Return the optimizers that update the weights. Layer-wise ones, such as GaLore's, are behind a dummy."""
+    inner = getattr(trainer.optimizer, "optimizer", trainer.optimizer)  # accelerate has wrapped it
+    layer_wise = getattr(inner, "optimizer_dict", None)
+    if layer_wise:
+        return list(layer_wise.values())
+    return [trainer.optimizer]
 
 
-def _trainer_frames(state: Any) -> Iterator[dict[str, Any]]:
-    """Yield the local variables of the running methods of the Trainer that has this state, innermost first."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if "self" in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
-            owner = frame.f_locals.get("self")
-            if hasattr(type(owner), "add_callback") and getattr(owner, "__dict__", {}).get("state") is state:
-                yield frame.f_locals
-        frame = frame.f_back
+class AttachedTrainer(Patches):
+    """The Trainer that was passed to `attach`. It is patched until `close`.
+
+    Attributes:
+        train_arguments: the keyword arguments of the running training loop; empty between runs.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        """Raise NotSupportedError if this version of transformers lacks one of the members."""
+        super().__init__()
+        require("transformers", trainer, "_inner_training_loop", "callback_handler.callbacks")
+        self.trainer = trainer
+        self.train_arguments: Mapping[str, Any] = {}
+        # Not `train`: it may get True instead of a directory, and subclasses give it other signatures.
+        self.wrap(trainer, "_inner_training_loop", self._record_arguments)
+
+    def _record_arguments(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.train_arguments = kwargs
+        try:
+            return method(*args, **kwargs)
+        finally:
+            self.train_arguments = {}
 
 
 class TrainerRun(Patches):
     """One call of `train`: the Trainer, the checkpoint that it resumes from, and its patches until `close`."""
 
-    def __init__(self, trainer: Any, checkpoint: Any, trial: Any) -> None:
+    def __init__(self, trainer: Any, train_arguments: Mapping[str, Any]) -> None:
+        """Raise NotSupportedError if this version of transformers lacks one of the members, or is too old for FSDP2."""
         super().__init__()
-        self.trainer = trainer
-        self.resumed_from = Path(checkpoint) if checkpoint else None
-        self.output_dir = Path(trainer._get_output_dir(trial))
-        self._state = trainer.state
-
-    @classmethod
-    def find(cls, state: Any) -> TrainerRun | None:
-        """Return the run that calls `on_train_begin` now. None: something other than a Trainer calls it.
-
-        Raises:
-            NotSupportedError: this version of transformers lacks one of the members, or is too old for FSDP2.
-        """
-        frames = list(_trainer_frames(state))
-        if not frames:
-            return None
-        trainer = frames[0]["self"]
         require("transformers", trainer, *_MEMBERS)
         if uses_fsdp2(trainer.accelerator):
             require_for_fsdp2("transformers", "5.3")
-        for variables in frames:
-            if all(name in variables for name in _VARIABLES):
-                checkpoint, trial = (variables[name] for name in _VARIABLES)
-                if not checkpoint or isinstance(checkpoint, str | os.PathLike):  # True does not name the directory
-                    return cls(trainer, checkpoint, trial)
-        raise changed(
-            "transformers", f"a method of {type(trainer).__name__} with the variables {', '.join(_VARIABLES)}"
-        )
+        if not all(name in train_arguments for name in _TRAIN_ARGUMENTS):
+            names = ", ".join(_TRAIN_ARGUMENTS)
+            needed = f"a call of {type(trainer).__name__}._inner_training_loop with the keywords {names}"
+            raise changed("transformers", needed)
+        self.trainer = trainer
+        self.resumed_from: Path | None = None
+        if train_arguments["resume_from_checkpoint"]:
+            self.resumed_from = Path(train_arguments["resume_from_checkpoint"])
+        self.output_dir = Path(trainer._get_output_dir(train_arguments["trial"]))
+        self._state = trainer.state
 
     @property
     def checkpoint_dir(self) -> Path:

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import Callback, is_instance
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
@@ -57,6 +58,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage != "fit":
+            if self._module is not None:  # a checkpoint during validation or testing has the state of the last run
+                internals.watch_slurm_signal(trainer)
             return
         self._reset()
         name, strategy = type(self).__name__, trainer.strategy
@@ -78,6 +81,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 f"FSDP2 in a loop of your own, with kvstore.bindings.torch.average_shards or LocalSteps"
             )
         internals.check(trainer)
+        internals.watch_slurm_signal(trainer)
         if internals.has_comm_hook(trainer):
             raise ConfigError(f"{name} cannot be combined with DDPStrategy(ddp_comm_hook=...): remove one of them")
 
@@ -86,7 +90,14 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         strategy = trainer.strategy
-        training = Training(strategy.model, strategy.root_device, USE_DDP, partial(_replica_state, trainer))
+        training = Training(
+            strategy.model,
+            strategy.root_device,
+            USE_DDP,
+            replica_state=partial(_replica_state, trainer),
+            optimizers=lambda: trainer.optimizers,
+            ddp=ddp_around(strategy.model),
+        )
         if not self._start(trainer, training):
             self._reset()
             return

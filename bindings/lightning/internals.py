@@ -3,19 +3,19 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `strategy._ddp_comm_hook`, `_layer_sync` | read | the strategy does not show its arguments |
-| `_logger_connector.should_update_logs` | read | callbacks are not told when Lightning logs |
+| `_logger_connector.should_update_logs` | read | no hook says when Lightning logs |
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
 | `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
-| `_slurm_sigusr_handler_fn` | searched on the call stack | nothing else says that a signal has caused a save |
+| `_slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
 | `epoch_loop._broadcast_sigterm_tensor` | wrapped | it broadcasts before every batch, and has no switch |
 """
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from kvstore.bindings.frameworks.patches import Patches, require
 from kvstore.bindings.lightning.packages import is_instance
@@ -30,6 +30,9 @@ _OF_TRAINER = (
     f"_signal_connector.{_SLURM_HANDLER}",
 )
 _OF_CALLBACKS = {"Timer": "_interval", "ModelCheckpoint": "_train_time_interval"}
+
+_in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+"""For each Trainer that `watch_slurm_signal` has patched: whether its handler is running."""
 
 
 def check(trainer: Any) -> None:
@@ -66,10 +69,28 @@ def saves_by_clock(callback: Any) -> bool:
     return is_instance(callback, "ModelCheckpoint") and callback._train_time_interval is not None
 
 
+def watch_slurm_signal(trainer: Any) -> None:
+    """Record when the handler of Slurm's requeue signal runs, for as long as the Trainer lives.
+
+    Call it in `setup`, which is before Lightning registers its handlers.
+    """
+
+    def handler(method: Callable[..., None], *args: Any) -> None:
+        was_running = _in_slurm_handler[trainer]  # a second signal may interrupt the handler
+        _in_slurm_handler[trainer] = True
+        try:
+            method(*args)
+        finally:
+            _in_slurm_handler[trainer] = was_running
+
+    if trainer not in _in_slurm_handler:
+        _in_slurm_handler[trainer] = False
+        Patches().wrap(trainer._signal_connector, _SLURM_HANDLER, handler)
+
+
 def saves_on_all_ranks(trainer: Any) -> bool:
     """Whether all ranks save this checkpoint at the same step: not so after an exception, or on Slurm's signal."""
-    handlers = (frame.f_code.co_name == _SLURM_HANDLER for frame, _ in traceback.walk_stack(None))
-    return not trainer.interrupted and not any(handlers)
+    return not trainer.interrupted and not _in_slurm_handler.get(trainer, False)
 
 
 def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:

@@ -37,7 +37,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
         compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
         settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`, `balance`,
-            `round_deadline` and `auto_resume`.
+            `round_deadline` and `auto_resume`. `optimizer` and `ddp` come from the Trainer.
 
     Raises:
         NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.
@@ -95,6 +95,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         )
         return True
 
+    def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
+        if self._module is not None:  # a callback may have replaced the optimizers, for example to unfreeze layers
+            self._cycle.update_optimizers()
+
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
         self._cycle.unfinished = True  # buffers change without an optimizer step too
         last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
@@ -107,7 +111,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._finish_if_stopping(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
-        if _is_last_epoch(trainer):  # some iterators do not tell in advance which batch is their last
+        if _is_last_epoch(trainer):  # some iterators do not know in advance which batch is their last
             self._finish()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:

@@ -4,4 +4,5 @@
 format of the gossip journal. `demo`: the command `kvstore-server demo`. `torch_files`: checkpoint files that were
 written with `torch.save`. `discovery`: searches for the PyTorch objects that a binding was not given.
 `callers`: readers of `DistributedOptimizer.param_groups` that do not call `synchronize`.
+`trainer_search`: callbacks for the Trainer of transformers that were not attached.
 """

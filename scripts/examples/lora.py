@@ -33,9 +33,8 @@ args = TrainingArguments(
     output_dir="out", save_strategy="no", report_to="none", disable_tqdm=True, use_cpu=not torch.cuda.is_available(),
     max_steps=steps, logging_steps=10, per_device_train_batch_size=4, learning_rate=0.002,
 )  # fmt: skip
-trainer = Trainer(
-    model, args, train_dataset=data[:-32], eval_dataset=data[-32:], callbacks=[LocalStepsCallback(sync_every=10)]
-)
+trainer = Trainer(model, args, train_dataset=data[:-32], eval_dataset=data[-32:])
+LocalStepsCallback(sync_every=10).attach(trainer)
 
 before = trainer.evaluate()["eval_loss"]
 trainer.train()

@@ -65,9 +65,12 @@ def main(job: dict[str, Any], folder: Path) -> None:
         warmup_steps=WARMUP, seed=job["seed"], logging_steps=100, save_strategy="no", report_to=[], disable_tqdm=True,
         use_cpu=True,
     )  # fmt: skip
-    meter, method = Meter(job["timeout"]), [LocalStepsCallback(**job["local"])] if job["local"] else []
+    meter = Meter(job["timeout"])
     data = [{"input_ids": sequence, "labels": sequence} for sequence in tokens["train"]]
-    trainer = transformers.Trainer(model, args, train_dataset=data, callbacks=[*method, meter])
+    trainer = transformers.Trainer(model, args, train_dataset=data)
+    if job["local"]:
+        LocalStepsCallback(**job["local"]).attach(trainer)
+    trainer.add_callback(meter)
     trainer.remove_callback(transformers.PrinterCallback)
 
     def held_out_loss() -> float:
@@ -76,7 +79,7 @@ def main(job: dict[str, Any], folder: Path) -> None:
         dist.all_reduce(total)
         return float(total) / len(tokens["held_out"])
 
-    before = None if method else held_out_loss()
+    before = None if job["local"] else held_out_loss()
     dist.barrier()
     began = time.perf_counter()
     trainer.train()
@@ -85,7 +88,7 @@ def main(job: dict[str, Any], folder: Path) -> None:
     result: dict[str, Any] = {"throughput": steps / seconds, "kb": sent / steps / 1000}
     result["collectives"] = collectives / steps
     blocked = sum(entry.get("gradkv/communication_seconds", 0.0) for entry in trainer.state.log_history)
-    result |= {"blocked": f"{blocked / seconds:.1%}" if method else "", "start": meter.first[0] - began}
+    result |= {"blocked": f"{blocked / seconds:.1%}" if job["local"] else "", "start": meter.first[0] - began}
     result |= {name: ", ".join(map(str, sizes)) for name, sizes in meter.megabytes.items()}
     result |= {"before": before, "loss": held_out_loss()}
     if args.process_index == 0:

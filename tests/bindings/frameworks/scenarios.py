@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.bindings.frameworks.searches import searches_forbidden
+
 _failures = {}
 """By program and scenario: the report of its failure, or None if it has passed."""
 
@@ -50,5 +52,6 @@ def run_scenarios(namespace):
     """In a process of the job: run the scenarios that the command line names after the job's folder."""
     passed = Path(sys.argv[1], "passed").resolve()
     for scenario in sys.argv[2:]:
-        namespace[f"check_{scenario}"]()
+        with searches_forbidden():
+            namespace[f"check_{scenario}"]()
         (passed / f"{scenario}.{os.getpid()}").touch()

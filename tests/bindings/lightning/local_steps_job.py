@@ -21,9 +21,11 @@ from harness import (
     saver,
     warns,
 )  # fmt: skip
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
+from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import LocalStepsCallback
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
@@ -226,6 +228,27 @@ def check_slurms_signal_saves_without_a_collective():
     assert checkpoint["callbacks"][make().state_key] == {"version": 1, "state": None}
 
 
+def check_a_save_after_slurms_signal_is_collective_again():
+    """The signal goes through the handler that Lightning has registered."""
+
+    class Signal(pl.Callback):
+        def on_train_batch_start(self, trainer, module, batch, batch_idx):
+            if batch_idx == trainer.global_rank:
+                with mock.patch.object(trainer.strategy, "barrier"), mock.patch(f"{connector}.call", return_value=0):
+                    signal.raise_signal(signal.SIGUSR1)
+
+        def on_fit_start(self, trainer, module):
+            patches.set(trainer._accelerator_connector, "cluster_environment", SLURMEnvironment())
+
+    connector = "lightning.pytorch.trainer.connectors.signal_connector"
+    with mock.patch.dict("os.environ", SLURM_JOB_ID="1"), Patches() as patches:
+        run = fit(make(), Signal(), max_steps=4, default_root_dir=FOLDER / "registered")
+    run.trainer.save_checkpoint(FOLDER / "registered" / "later.ckpt")
+    for name, has_state in [("hpc_ckpt_1.ckpt", False), ("later.ckpt", True)]:
+        checkpoint = torch.load(FOLDER / "registered" / name, weights_only=True)
+        assert (checkpoint["callbacks"][make().state_key]["state"] is not None) == has_state
+
+
 def check_exit_on_sigterm_does_not_outwait_the_others():
     class Exit(pl.Callback):
         def on_train_batch_end(self, *_):
@@ -244,6 +267,16 @@ def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
 
 def check_a_changed_lightning_is_refused():
     life_cycles.changed_lightning(make)
+
+
+def check_an_optimizer_that_replaces_the_first_is_passed_on():
+    class Replace(pl.Callback):
+        def on_train_epoch_start(self, trainer, module):
+            trainer.strategy.setup_optimizers(trainer)
+
+    run = fit(make(), Replace(), max_steps=4)
+    check_one_trained_model(run)
+    assert run.trainer.optimizers[0]._optimizer_step_pre_hooks
 
 
 def check_other_settings_reach_local_steps():

@@ -11,10 +11,21 @@ import torch.distributed as dist
 from accelerate import Accelerator, DistributedDataParallelKwargs
 from accelerate.tracking import GeneralTracker
 from accelerate.utils import DDPCommunicationHookType, ProjectConfiguration
-from probes import bytes_sent, collectives, run_checks, same_on_all_ranks, sent_since, warnings_logged, weights
+from probes import (
+    bytes_sent,
+    collectives,
+    is_observed,
+    run_checks,
+    same_on_all_ranks,
+    sent_since,
+    warnings_logged,
+    weights,
+)
 
 from kvstore.bindings.accelerate import compress_gradients, use_local_steps
+from kvstore.compat import discovery
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
+from tests.bindings.frameworks.searches import search_allowed
 
 TOPK = {"type": "topk", "ratio": 0.05}
 LOCAL = {"sync_every": 4, "outer_lr": 0.7, "outer_momentum": 0.9}
@@ -138,6 +149,31 @@ def check_an_accelerator_serves_another_run():
         whole = first.run()
         first.accelerator.free_memory()
         assert torch.equal(Training(method, first.accelerator).run(), whole)
+
+
+def check_a_model_and_an_optimizer_that_are_prepared_later_are_passed_on():
+    training = Training("uncompressed")
+    later = torch.optim.SGD(training.model.parameters(), 0.1)
+    training.model, _ = training.accelerator.prepare(training.model.module, later)
+    training.run()
+    assert is_observed(later) and len(set(training.collectives[4:7])) == 1, training.collectives
+
+
+def check_the_inner_module_and_a_combined_optimizer_train_the_same():
+    """The accelerator knows neither the wrapper of the first nor the parts of the second."""
+
+    class Combined(torch.optim.Optimizer):
+        def __init__(self, part):
+            self.part, self.param_groups, self.state, self.defaults = part, part.param_groups, part.state, {}
+            self.step, self.zero_grad = part.step, part.zero_grad
+            self.state_dict, self.load_state_dict = part.state_dict, part.load_state_dict
+
+    whole, training = Training("uncompressed").run(), Training(None)
+    training.optimizer.optimizer = Combined(training.optimizer.optimizer)
+    with search_allowed(discovery):
+        arguments = training.accelerator, training.model.module, training.optimizer
+        training.local = use_local_steps(*arguments, compression_params=None, **LOCAL)
+        assert torch.equal(training.run(), whole)
 
 
 def check_mistakes_are_reported():

@@ -14,7 +14,7 @@ import transformers
 from accelerate import Accelerator, DistributedType, FullyShardedDataParallelPlugin, ParallelismConfig, PartialState
 from accelerate.state import AcceleratorState, GradientState
 from peft import LoraConfig, get_peft_model
-from probes import run_checks, same_on_all_ranks, warnings_logged
+from probes import add_callbacks, run_checks, same_on_all_ranks, warnings_logged
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.device_mesh import init_device_mesh
@@ -27,7 +27,9 @@ from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.sharding import parameter_groups
+from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
+from tests.bindings.frameworks.searches import search_allowed
 
 RANK = int(os.environ["RANK"])
 STEPS, SAVED, RATE, CLIP = 5, 4, 0.01, 0.5
@@ -111,7 +113,7 @@ def own_loop(method, units):
     for unit in units:
         fully_shard([*map(model.get_submodule, unit)], mesh=mesh["devices"])
     optimizer = torch.optim.AdamW(model.parameters(), lr=RATE, weight_decay=0)
-    local = LocalSteps(model, **LOCAL) if method == "local" else None
+    local = LocalSteps(model, optimizer=optimizer, ddp=(), **LOCAL) if method == "local" else None
     if not local:
         average_shards(model, mesh["machines"].get_group(), TOPK)
     for step, batches in enumerate(TOKENS[:, :, RANK], 1):
@@ -158,7 +160,7 @@ class InOrder(Trainer):
         return batches, tokens
 
 
-def trainer_for(*callbacks, model=None, kind=FULL, name="out", fsdp=(), **options):
+def trainer_for(*callbacks, model=None, kind=FULL, name="out", fsdp=(), in_constructor=(), **options):
     defaults = {"max_steps": STEPS, "save_strategy": "steps" if "save_steps" in options else "no"}
     args = TrainingArguments(
         name, per_device_train_batch_size=2, gradient_accumulation_steps=2, max_grad_norm=CLIP, optim="adamw_torch",
@@ -168,7 +170,8 @@ def trainer_for(*callbacks, model=None, kind=FULL, name="out", fsdp=(), **option
     )  # fmt: skip
     model = model or language_model()
     with mock.patch.dict(os.environ, FSDP_STATE_DICT_TYPE=kind):  # older Trainers ignore the one in fsdp_config
-        trainer = InOrder(model, args, train_dataset=DATA, eval_dataset=DATA[:8], callbacks=list(callbacks))
+        trainer = InOrder(model, args, train_dataset=DATA, eval_dataset=DATA[:8], callbacks=list(in_constructor))
+    add_callbacks(trainer, callbacks)
     trainer.remove_callback(transformers.PrinterCallback)
     return trainer
 
@@ -351,10 +354,17 @@ def check_a_mesh_without_replicas_is_refused_with_the_setting():
     late, explicit = CompressionCallback(), ParallelismConfig(dp_shard_size=4)
     trainer = trainer_for()
     trainer.add_callback(late)
-    with pytest.raises(ConfigError, match=SETTING):
+    with search_allowed(trainer_search), pytest.raises(ConfigError, match=SETTING):
         trainer.train()
     with pytest.raises(ConfigError, match=SETTING):
         trainer_for(LocalStepsCallback(**LOCAL), parallelism_config=explicit).train()
+
+
+def check_a_callback_in_the_constructor_chooses_the_mesh_too():
+    for make in (lambda: CompressionCallback(TOPK), lambda: LocalStepsCallback(**LOCAL)):
+        with search_allowed(trainer_search):
+            released = trained(in_constructor=[make()], max_steps=1)
+        assert torch.equal(released, trained(make(), max_steps=1))
 
 
 def check_replicas_that_span_machines_get_a_warning():
@@ -375,7 +385,7 @@ def check_other_misuse_is_refused():
     with fsdp1, pytest.raises(NotSupportedError, match="cannot be combined with FSDP in"):
         compress_gradients(loop.accelerator, language_model())
     with pytest.raises(ConfigError, match="sharded on a mesh of all 4 processes"):
-        LocalSteps(loop.model)
+        LocalSteps(loop.model, optimizer=(), ddp=())
     loop.model.model.layers[0].set_all_reduce_hook(print)
     for method in ("compression", "local"):
         with pytest.raises(ConfigError, match="another all-reduce hook"):

@@ -63,6 +63,22 @@ def warnings_logged():
         logging.getLogger("kvstore").removeHandler(handler)
 
 
+def is_observed(optimizer):
+    """Whether `LocalSteps` has been given this optimizer, in a process that is a worker."""
+    return bool(optimizer._optimizer_step_pre_hooks)
+
+
+def add_callbacks(trainer, callbacks):
+    """Add callbacks or their classes in this order. Ours are attached."""
+    for callback in callbacks:
+        if isinstance(callback, type):
+            callback = callback()
+        if hasattr(callback, "attach"):
+            callback.attach(trainer)
+        else:
+            trainer.add_callback(callback)
+
+
 def run_checks(namespace):
     """Run the scenarios in the job's folder."""
     os.environ["KVSTORE_TRANSPORT"] = "tcp"

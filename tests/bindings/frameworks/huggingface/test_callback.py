@@ -37,7 +37,7 @@ def test_events_without_a_trainer_get_a_warning(callback, make_job, caplog):
 
 
 def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any) -> None:
-    """Each adds its own number in every step: after two steps all have the mean, and begin anew from it."""
+    """Each adds its own number in every step: after two steps all have the mean, and continue from it."""
     job = make_job(workers=2)
 
     def train(kv: Any) -> Any:
@@ -59,12 +59,25 @@ def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any) ->
     first, second = job.parallel(train)
     assert first == ([1.0, 3.0, 4.0, 6.0], [[0.0] * 3])
     assert second == ([2.0, 3.0, 5.0, 6.0], [[1.0] * 3])
-    assert [key for key in job.machines[0].shard.stored if not key.startswith("broadcast/notice.")] == ["bias"]
+    assert [key for key in job.machines[0].shard.stored if not key.startswith("broadcast/flags/")] == ["bias"]
 
 
 def test_a_wrong_setting_is_refused_at_once(callback):
     with pytest.raises(ParameterError, match="no setting 'sync_evry'; available, closest first: sync_every"):
         callback(sync_evry=10)
+
+
+def test_wrong_arguments_are_refused(callback):
+    with pytest.raises(ParameterError, match=r"trainer: got Linear, expected an instance of transformers\.Trainer"):
+        callback().attach(torch.nn.Linear(1, 1))
+    with pytest.raises(ParameterError, match="gather_within_replica: got 'no', expected True or False"):
+        callback(gather_within_replica="no")
+
+
+@pytest.mark.parametrize("name", ["optimizer", "ddp"])
+def test_what_comes_from_the_trainer_is_no_setting(callback, name):
+    with pytest.raises(ParameterError, match=f"{name} is not a setting here.*remove it"):
+        callback(**{name: ()})
 
 
 def test_a_deadline_is_refused_for_a_trainer_of_several_processes(callback):
@@ -94,7 +107,8 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
 
     arguments = TrainingArguments(tmp_path, max_steps=12, save_strategy="no", report_to=[], use_cpu=True)
     data = [{"x": torch.ones(1)}] * 200
-    trainer = Trainer(Late(1, 1), arguments, train_dataset=data, callbacks=[callback(kvstore=stores[1], **settings)])
+    trainer = Trainer(Late(1, 1), arguments, train_dataset=data)
+    callback(kvstore=stores[1], **settings).attach(trainer)
     with ThreadPoolExecutor(1) as pool:
         punctual = pool.submit(train_without_the_other)
         trainer.train()

@@ -5,6 +5,7 @@ import math
 import pickle
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -14,14 +15,28 @@ import torch.distributed as dist
 import transformers
 from accelerate import DistributedType
 from peft import LoraConfig, get_peft_model
-from probes import bytes_sent, collectives, run_checks, same_on_all_ranks, sent_since, warnings_logged, weights
+from probes import (
+    add_callbacks,
+    bytes_sent,
+    collectives,
+    is_observed,
+    run_checks,
+    same_on_all_ranks,
+    sent_since,
+    warnings_logged,
+    weights,
+)
 from safetensors.torch import load_file
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.optimization import get_constant_schedule
+from transformers.trainer_pt_utils import LayerWiseDummyOptimizer
 
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
+from kvstore.compat import trainer_search
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
+from tests.bindings.frameworks.searches import search_allowed
 
 TOPK = {"type": "topk", "ratio": 0.05}
 TOKENS = torch.randint(64, (44, 8), generator=torch.Generator().manual_seed(0))
@@ -60,9 +75,8 @@ def trainer_for(*callbacks, kind=Trainer, model=None, model_init=None, data=DATA
         name, per_device_train_batch_size=2, use_cpu=True, disable_tqdm=True, report_to=[], **defaults | options
     )
     model = None if model_init else model or language_model()
-    trainer = kind(
-        model, args, train_dataset=data, eval_dataset=DATA[:4], model_init=model_init, callbacks=list(callbacks)
-    )
+    trainer = kind(model, args, train_dataset=data, eval_dataset=DATA[:4], model_init=model_init)
+    add_callbacks(trainer, callbacks)
     trainer.remove_callback(transformers.PrinterCallback)
     return trainer
 
@@ -150,10 +164,10 @@ def check_compression_resumes_with_its_error_feedback():
         ("codec_hook.0.1.*", (1,), "error feedback"),
     ]:
         with warnings_logged() as messages:
-            partial = without(pattern, "topk/checkpoint-6")
-            assert not torch.equal(trained(CompressionCallback(TOPK), resume=partial, **options), whole)
+            incomplete = without(pattern, "topk/checkpoint-6")
+            assert not torch.equal(trained(CompressionCallback(TOPK), resume=incomplete, **options), whole)
         assert (text in "".join(messages)) == (dist.get_rank() in warned)
-        shutil.rmtree(partial)
+        shutil.rmtree(incomplete)
     damaged = without("none", "topk/checkpoint-6")
     Path(damaged, f"codec_hook.0.{dist.get_rank()}.safetensors").write_bytes(b"cut")
     with pytest.raises(CheckpointError, match=r"codec_hook.*cannot be read"):
@@ -190,6 +204,38 @@ def check_a_second_train_continues_a_compiled_model():
         assert [log["gradkv/sent_bytes"] > 0 for log in watch.logs] == [True, True]
 
 
+def check_a_callback_that_is_not_attached_trains_and_resumes_the_same():
+    """Released scripts pass it to the constructor or to `add_callback`."""
+    options = {"model_init": lambda: language_model(), "name": "released", "max_steps": 5}
+    for make in (partial(CompressionCallback, TOPK), partial(local_steps, compression_params=None)):
+        attached = trained(make(), **options)
+        with search_allowed(trainer_search):
+            assert torch.equal(trained(kind=partial(Trainer, callbacks=[make()]), save_steps=3, **options), attached)
+            trainer = trainer_for(**options)
+            trainer.add_callback(make())
+            trainer.train("released/checkpoint-3")
+        assert torch.equal(weights(trainer.model), attached)
+
+
+def check_attaching_again_or_to_the_next_trainer_changes_nothing():
+    for callback in (CompressionCallback(TOPK), local_steps(compression_params=None)):
+        with search_allowed(trainer_search):  # the constructor cannot know that `attach` follows
+            first = trainer_for(kind=partial(Trainer, callbacks=[callback]), max_steps=5)
+        callback.attach(first)
+        callback.attach(first)
+        assert first.callback_handler.callbacks.count(callback) == 1
+        first.train()
+        assert torch.equal(trained(callback, max_steps=5), weights(first.model))
+        assert "_inner_training_loop" not in vars(first)
+
+
+def check_a_trial_saves_in_its_own_directory():
+    trainer = trainer_for(local_steps(), model=Small(), name="search", max_steps=1, save_steps=1)
+    trainer._get_output_dir = lambda trial: f"search/run-{trial['number']}"
+    trainer.train(trial={"number": 7})
+    assert list(Path("search/run-7/checkpoint-1").glob("local_steps*"))
+
+
 def check_what_cannot_work_is_refused():
     class OwnHook(TrainerCallback):
         def on_train_begin(self, *args, **others):
@@ -200,6 +246,9 @@ def check_what_cannot_work_is_refused():
         trainer.train()
     with pytest.raises(ConfigError, match="remove CompressionCallback"):
         trainer_for(CompressionCallback, local_steps(), model=Small()).train()
+
+    with pytest.raises(ConfigError, match="already has another LocalStepsCallback"):
+        trainer_for(local_steps(), local_steps(), model=Small())
 
     class PretendDeepSpeed(TrainerCallback):
         def on_train_begin(self, *args, **others):
@@ -222,6 +271,12 @@ def check_a_changed_trainer_is_refused():
     for make in (CompressionCallback, local_steps):
         with pytest.raises(NotSupportedError, match=f"resume_from_checkpoint, trial, which is {version}"):
             trainer_for(make(), kind=RenamedVariable, model=Small()).train()
+        with search_allowed(trainer_search), pytest.raises(NotSupportedError, match=f"trial, which is {version}"):
+            trainer_for(kind=partial(RenamedVariable, callbacks=[make()]), model=Small()).train()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.delattr(Trainer, "_inner_training_loop")
+            with pytest.raises(NotSupportedError, match=rf"Trainer\._inner_training_loop, which is {version}"):
+                trainer_for(make(), model=Small())
         for member in ("_save_checkpoint", "_get_output_dir", "log"):
             trainer = trainer_for(make(), model=Small())
             with pytest.MonkeyPatch.context() as patch:
@@ -236,15 +291,15 @@ def check_a_trainer_that_bypasses_the_patch_still_saves_the_state():
             with mock.patch.object(self, "_save_checkpoint", Trainer._save_checkpoint.__get__(self)):
                 super()._maybe_log_save_evaluate(*args, **kwargs)
 
-    class SavesElsewhere(Trainer):
+    class OwnDirectory(Trainer):
         def _save_checkpoint(self, model, trial):
-            self.save_model("elsewhere")
+            self.save_model("another directory")
 
     for name, make in [("own hook", lambda: CompressionCallback(TOPK)), ("own local", local_steps)]:
         whole = trained(make(), kind=OwnSave, name=name, max_steps=5, save_steps=3)
         assert torch.equal(trained(make(), resume=f"{name}/checkpoint-3", max_steps=5), whole)
     with warnings_logged() as messages:
-        trained(CompressionCallback(), kind=SavesElsewhere, model=Small(), max_steps=1, save_steps=1)
+        trained(CompressionCallback(), kind=OwnDirectory, model=Small(), max_steps=1, save_steps=1)
     assert ("checkpoint is not in out/checkpoint-1" in "".join(messages)) == (dist.get_rank() == 0)
 
 
@@ -265,6 +320,19 @@ def check_local_steps_have_no_collective_between_rounds():
         if not isinstance(model, Small):
             assert watch.sent < 10 * 4 * len(watch.weights[0]) / 25, watch.sent  # DDP sends the model in each step
             assert 8 < trainer.state.log_history[0]["gradkv/compression_ratio"] < 16
+
+
+def check_replaced_and_layer_wise_optimizers_are_passed_on():
+    def replace(control):
+        trainer.optimizer = later
+
+    model = Small()
+    layer_wise = {parameter: torch.optim.SGD([parameter], 0.1) for parameter in model.parameters()}
+    dummy, later = LayerWiseDummyOptimizer(layer_wise), torch.optim.SGD(model.parameters(), 0.1)
+    kind = partial(Trainer, optimizers=(dummy, get_constant_schedule(dummy)))
+    trainer = trainer_for(local_steps(), At(1, replace), kind=kind, model=model, max_steps=2)
+    trainer.train()
+    assert all(map(is_observed, [*layer_wise.values(), later]))
 
 
 def check_the_loss_keeps_its_scale():
@@ -335,6 +403,10 @@ def check_lora_sends_only_adapters():
 
     before, options = bytes_sent(), {"name": "lora", "max_steps": 6}
     trainer_for(local_steps(), model=lora(0), **options).train()
+    assert sent_since(before) < 4 * len(weights(language_model())) / 4, "the base model was broadcast"
+    before = bytes_sent()
+    with search_allowed(trainer_search):
+        trainer_for(kind=partial(Trainer, callbacks=[local_steps()]), model=lora(0), **options).train()
     assert sent_since(before) < 4 * len(weights(language_model())) / 4, "the base model was broadcast"
     whole = trained(local_steps(), model=lora(dist.get_rank()), save_steps=3, **options)
     assert torch.equal(trained(local_steps(), model=lora(0), resume="lora/checkpoint-3", **options), whole)

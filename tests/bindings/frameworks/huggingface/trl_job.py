@@ -1,6 +1,7 @@
 """Checks of TRL's trainers with LoRA, and of collectives in a training step. Of three ranks, two form one machine."""
 
 import os
+import pkgutil
 
 import pytest
 import torch
@@ -8,19 +9,31 @@ import torch.distributed as dist
 import transformers
 from datasets import Dataset
 from peft import LoraConfig
-from probes import run_checks, same_on_all_ranks, warnings_logged, weights
+from probes import add_callbacks, run_checks, same_on_all_ranks, warnings_logged, weights
 from tokenizers import Tokenizer, models, pre_tokenizers
 from trainer_job import Small, Watch, trainer_for
-from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+from trl import (
+    DPOConfig,
+    DPOTrainer,
+    GRPOConfig,
+    GRPOTrainer,
+    KTOConfig,
+    KTOTrainer,
+    RewardConfig,
+    RewardTrainer,
+    SFTConfig,
+    SFTTrainer,
+)
 
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
-from kvstore.bindings.huggingface.rank_use import method_uses_rank
+from kvstore.bindings.huggingface.known_trainers import KNOWN_TRAINERS, is_known
 from kvstore.bindings.torch import LocalSteps
 
 RANK = int(os.environ["RANK"])
 REPLICA = [0, 1] if RANK < 2 else [2]
 NOTICE = "replicas wait for each other between rounds"
+GLOBAL_GATHER = "pass gather_within_replica=True"
 WORDS = ["end", *"abcdefghijklmno"]
 ROWS = [
     {"prompt": " ".join(WORDS[1 : 2 + row % 7]), "chosen": " m n o", "rejected": " o" * (1 + row % 3)}
@@ -29,40 +42,49 @@ ROWS = [
 KINDS = {
     "sft": (SFTTrainer, SFTConfig, [{"text": row["prompt"] + row["chosen"]} for row in ROWS]),
     "dpo": (DPOTrainer, DPOConfig, ROWS),
+    "kto": (KTOTrainer, KTOConfig, ROWS),
+    "reward": (RewardTrainer, RewardConfig, ROWS),
     "grpo": (GRPOTrainer, GRPOConfig, [{"prompt": row["prompt"]} for row in ROWS]),
 }
 
 
-def trl_trainer(name, *callbacks, arguments=None, **options):
-    kind, config, rows = KINDS[name]
+def trl_trainer(name, *callbacks, kind=None, arguments=None, **options):
+    plain_kind, config, rows = KINDS[name]
     words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "end"))
     words.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end", pad_token="end")
     torch.manual_seed(0)
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=16, eos_token_id=0, **sizes))
+    architecture, task = transformers.LlamaForCausalLM, "CAUSAL_LM"
+    if name == "reward":
+        architecture, task = transformers.LlamaForSequenceClassification, "SEQ_CLS"
+    model = architecture(transformers.LlamaConfig(vocab_size=16, eos_token_id=0, num_labels=1, **sizes))
     options = {"max_steps": 8, "logging_steps": 4, "learning_rate": 0.03, "gradient_checkpointing": False} | options
     quiet = {"disable_tqdm": True, "report_to": [], "save_strategy": "no"}
-    trainer = kind(
+    trainer = (kind or plain_kind)(
         model,
         args=config("out", per_device_train_batch_size=2, use_cpu=True, bf16=False, **quiet, **options),
         train_dataset=Dataset.from_list(rows),
         eval_dataset=Dataset.from_list(rows[:12]),
         processing_class=tokenizer,
-        peft_config=LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM"),
-        callbacks=list(callbacks),
+        peft_config=LoraConfig(r=4, target_modules="all-linear", task_type=task),
         **arguments or {},
     )
+    add_callbacks(trainer, callbacks)
     trainer.remove_callback(transformers.PrinterCallback)
     return trainer
 
 
 def train(trainer):
-    """Return the notices of collectives."""
+    """Return the notices of collectives: that of `LocalSteps` for frequent ones, and that of the callback."""
     with warnings_logged() as messages:
         trainer.train()
     assert same_on_all_ranks(weights(trainer.model))
-    return [message for message in messages if NOTICE in message]
+    return [notice for message in messages for notice in (GLOBAL_GATHER, NOTICE) if notice in message]
+
+
+def assert_gathers_from_all_and_says_so(trainer):
+    assert train(trainer) == ([GLOBAL_GATHER, NOTICE] if RANK == 0 else [])
 
 
 def assert_both_callbacks_train(name, metric):
@@ -88,18 +110,52 @@ def check_dpo_with_lora():
     assert_both_callbacks_train("dpo", "rewards/margins")
 
 
+def check_the_other_known_trainers_make_no_collective_between_rounds():
+    for name in ("kto", "reward"):
+        assert train(trl_trainer(name, watch := Watch(), LocalStepsCallback(sync_every=4), max_steps=4)) == []
+        assert len(set(watch.collectives)) == 1, (name, watch.collectives)
+
+
 def check_grpo_gathers_from_all_machines_and_says_so():
     arguments = {"reward_funcs": lambda completions, **others: [float(len(text)) for text in completions]}
     options = {"num_generations": 3, "max_completion_length": 3, "max_steps": 7, "logging_steps": 7}
     trainer = trl_trainer("grpo", LocalStepsCallback(sync_every=7), arguments=arguments, **options)
-    assert len(train(trainer)) == (RANK == 0)
+    assert_gathers_from_all_and_says_so(trainer)
     assert same_on_all_ranks(torch.tensor([trainer.state.num_input_tokens_seen]))
+
+
+def check_only_subclasses_that_leave_the_step_alone_are_known():
+    class Logs(SFTTrainer):
+        limit = 3
+
+        def log(self, *args): ...
+        def helper(self): ...
+
+    class OwnLoss:
+        def _compute_loss(self, *args): ...
+
+    class Mixed(OwnLoss, DPOTrainer): ...
+
+    class Derived(Mixed): ...
+
+    assert all(is_known(pkgutil.resolve_name(name)) for name in KNOWN_TRAINERS) and is_known(Logs)
+    assert not any(map(is_known, [Mixed, Derived, GRPOTrainer, Gathering, type("SFTTrainer", (), {})]))
+
+
+def check_a_subclass_with_its_own_loss_logs_the_same_tokens_with_either_gather():
+    class OwnLoss(SFTTrainer):
+        def compute_loss(self, *args, **kwargs):
+            return super().compute_loss(*args, **kwargs)
+
+    slow = trl_trainer("sft", LocalStepsCallback(sync_every=8), kind=OwnLoss, logging_steps=8)
+    assert_gathers_from_all_and_says_so(slow)
+    fast = trl_trainer("sft", LocalStepsCallback(8, gather_within_replica=True), kind=OwnLoss, logging_steps=8)
+    assert train(fast) == []
+    assert slow.state.log_history[0]["num_tokens"] == fast.state.log_history[0]["num_tokens"] > 0
 
 
 class Gathering(transformers.Trainer):
     def compute_loss(self, model, inputs, *args, **kwargs):
-        if self.args.process_index == 5:  # a comparison is no reason to gather from all machines
-            raise AssertionError
         accelerator, own = self.accelerator, self.own
         self.found = {
             "gather": accelerator.gather({"own": own})["own"].tolist(),
@@ -120,8 +176,8 @@ class Indexing(Gathering):
         return self.found["gather"][self.accelerator.process_index]
 
 
-def gathering(kind, model=None):
-    trainer = trainer_for(LocalStepsCallback(sync_every=8), kind=kind, model=model or Small(), max_steps=7)
+def gathering(kind, **settings):
+    trainer = trainer_for(LocalStepsCallback(sync_every=8, **settings), kind=kind, model=Small(), max_steps=7)
     trainer.own = torch.tensor(RANK + 1.0)
     return trainer
 
@@ -133,31 +189,47 @@ def results_over(ranks):
     return {"gather": values, "for metrics": values, "reduce": reduced, "pad": padded}
 
 
-def check_a_training_step_gathers_within_the_replica():
-    trainer = gathering(Gathering)
+def check_a_training_step_gathers_within_the_replica_on_request():
+    trainer = gathering(Gathering, gather_within_replica=True)
     assert train(trainer) == [] and trainer.found == results_over(REPLICA)
     assert "gather" not in vars(trainer.accelerator)
 
 
 def check_a_trainer_that_indexes_by_rank_gathers_from_all():
     trainer = gathering(Indexing)
-    assert len(train(trainer)) == (RANK == 0) and trainer.found == results_over(range(3))
+    assert_gathers_from_all_and_says_so(trainer)
+    assert trainer.found == results_over(range(3))
 
 
 def check_a_model_that_indexes_by_rank_gathers_from_all():
-    def check_own_part(module, inputs):
-        assert trainer.accelerator.gather(trainer.own)[RANK] == trainer.own
+    """Also under a known trainer, whose own gathers stay within the replica."""
 
-    trainer = gathering(transformers.Trainer, model := Small())
-    model.register_forward_pre_hook(check_own_part)
-    assert not method_uses_rank(type(trainer), "training_step") and len(train(trainer)) == (RANK == 0)
+    def check_own_part(module, inputs):
+        assert trainer.accelerator.gather(torch.tensor(RANK)).tolist() == [0, 1, 2]
+
+    for make in (lambda: gathering(transformers.Trainer), lambda: trl_trainer("sft", LocalStepsCallback(8))):
+        trainer = make()
+        trainer.model.register_forward_pre_hook(check_own_part)
+        assert_gathers_from_all_and_says_so(trainer)
+
+
+def check_a_training_step_that_was_replaced_on_the_object_is_called():
+    def training_step(*args):
+        gathered.append(trainer.accelerator.gather(torch.tensor(RANK)).tolist())
+        return transformers.Trainer.training_step(trainer, *args)
+
+    trainer, gathered = gathering(transformers.Trainer), []
+    trainer.training_step = training_step
+    assert_gathers_from_all_and_says_so(trainer)
+    assert gathered == [[0, 1, 2]] * 7
 
 
 def bare_loop(collective, sync_every=100):
     """Return the notices."""
     while _using_job:
         _using_job.pop().close()
-    local = LocalSteps(torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2)), sync_every=sync_every)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    local = LocalSteps(model, optimizer=(), sync_every=sync_every)
     with warnings_logged() as messages:
         for step in range(16):
             collective(step)

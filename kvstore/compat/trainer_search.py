@@ -1,0 +1,41 @@
+"""Finds the Trainer of transformers on the call stack, for scripts that do not call `callback.attach(trainer)`.
+
+Such scripts pass the callback to `Trainer(callbacks=...)` or `add_callback`. The Trainer's events give a callback
+neither the Trainer nor the arguments of `train`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterator
+from typing import Any
+
+
+def find_trainer(state: Any) -> Any:
+    """Return the Trainer that has this `TrainerState` and is calling a callback, or None."""
+    for variables in _trainer_frames(state):
+        return variables["self"]
+    return None
+
+
+def find_train_arguments(state: Any) -> dict[str, Any]:
+    """Return `resume_from_checkpoint` and `trial` of that Trainer's current run, or nothing if no method has them."""
+    for variables in _trainer_frames(state):
+        if "resume_from_checkpoint" not in variables or "trial" not in variables:
+            continue
+        checkpoint = variables["resume_from_checkpoint"]
+        if not checkpoint or isinstance(checkpoint, str | os.PathLike):  # True does not name the directory
+            return {"resume_from_checkpoint": checkpoint, "trial": variables["trial"]}
+    return {}
+
+
+def _trainer_frames(state: Any) -> Iterator[dict[str, Any]]:
+    """Yield the local variables of the running methods of the Trainer that has this state, innermost first."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if "self" in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars):
+            owner = frame.f_locals.get("self")
+            if hasattr(type(owner), "add_callback") and getattr(owner, "__dict__", {}).get("state") is state:
+                yield frame.f_locals
+        frame = frame.f_back
