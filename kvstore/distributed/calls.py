@@ -244,7 +244,7 @@ class Calls:
     @contextlib.contextmanager
     def showing(self, what: str, size: int) -> Iterator[None]:
         """Show the progress of the block's pulls and requests, whose sizes add up to `size`, if they take long."""
-        worker = self._thread.machine
+        worker = self._thread.state_machine
         before = worker.session.covered if worker.session else 0
         worker.announced = Transfer(f"{what} ({size / 1e6:,.0f} MB)", time.monotonic(), 0.0), before, size
         try:

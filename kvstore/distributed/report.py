@@ -22,10 +22,12 @@ DEAREST = 0.002
 class Reporter:
     """Makes the reports of one worker, in the worker's thread."""
 
-    def __init__(self, keys: Callable[[], Sequence[DistKey]], logged: Logged, machine: WorkerStateMachine) -> None:
+    def __init__(
+        self, keys: Callable[[], Sequence[DistKey]], logged: Logged, state_machine: WorkerStateMachine
+    ) -> None:
         self._keys = keys
         self._logged = logged
-        self._machine = machine
+        self._state_machine = state_machine
         self._joined = time.monotonic()
         self._next = 0.0
 
@@ -40,7 +42,7 @@ class Reporter:
         return report
 
     def _made(self, now: float) -> Report:
-        keys, session, member = self._keys(), self._machine.session, self._machine.member
+        keys, session, member = self._keys(), self._state_machine.session, self._state_machine.member
         # One worker tells of groups of keys for all: the lowest rank that is there.
         reports_groups = all(member.roster.worker(rank).gone for rank in range(member.rank or 0))
         counters = [key.counters for key in keys]

@@ -92,9 +92,9 @@ class DistStore(KVStore):
         self._settings = JobSettings(self._calls, self._group, config.num_servers)
         self._assigner = Assigner(self._calls, config, self.rank, self._member.incarnation)
         self._comparer = Comparer(self._calls, self._group, config, self._member.servers)
-        machine = self._thread.machine
+        state_machine = self._thread.state_machine
         self._checkpoints: DistCheckpoints = DistCheckpoints(
-            config, machine, self._calls, self._settings, self._keys, self._opened, self._sync
+            config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
         self._resumption = self._checkpoints.resumption
         self._participation = DistParticipation(
@@ -103,7 +103,7 @@ class DistStore(KVStore):
             replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip
         self._kept: list[Entry] = []
-        self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, machine)
+        self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, state_machine)
 
     # --- who am I -------------------------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class DistStore(KVStore):
 
     @property
     def _member(self) -> Member:
-        return self._thread.machine.member
+        return self._thread.state_machine.member
 
     @property
     def rank(self) -> int:

@@ -1,6 +1,6 @@
-"""A worker of a job with servers: its machine, which is pure, and the thread that runs it over a transport.
+"""A worker of a job with servers: its state machine, which is pure, and the thread that runs it over a transport.
 
-The machine is made of the worker's membership in the job and its session with the servers.
+The state machine is made of the worker's membership in the job and its session with the servers.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class WorkerStateMachine(MemberStateMachine):
         actions = [*self.member.tick(now), *self._follow(now)]
         if self.session is None:
             return actions
-        return actions + self.member.tell_progress(self.session.progressed_at, now) + self.session.tick(now)
+        return actions + self.member.report_progress(self.session.progressed_at, now) + self.session.tick(now)
 
     def _learn_from(self, failure: Failure) -> None:
         """Count a peer as lost when an error says so: the user may ask before the scheduler's roster has arrived."""
@@ -127,7 +127,7 @@ def _server_lost(gone: Gone) -> PeerLostError:
 
 
 class WorkerThread(StateMachineThread[WorkerStateMachine]):
-    """The thread that runs a worker's machine. All methods may be called from any thread."""
+    """The thread that runs a worker's state machine. All methods may be called from any thread."""
 
     def __init__(self, config: Config) -> None:
         member = Member(
@@ -143,24 +143,24 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     @property
     def extended_at(self) -> float:
         """When progress in the job last extended deadlines."""
-        return -math.inf if self.machine.session is None else self.machine.session.extended_at
+        return -math.inf if self.state_machine.session is None else self.state_machine.session.extended_at
 
     def close(self, leave: bool = True) -> None:
         """Leave the job, end the thread, and write the trace."""
         super().close(leave)
         if self.trace is not None:
-            self.trace.write(self.machine.member.job, Role.WORKER, self.machine.member.rank or 0)
+            self.trace.write(self.state_machine.member.job, Role.WORKER, self.state_machine.member.rank or 0)
 
     def submit(self, operation: Operation, parts: Iterable[Part]) -> None:
         """Hand parts of an operation over; errors end the operation."""
         handed = list(parts)
         self.post(
-            lambda now: self.machine.submit(operation, handed, now), lambda error: operation.refuse(handed, error)
+            lambda now: self.state_machine.submit(operation, handed, now), lambda error: operation.refuse(handed, error)
         )
 
     def give_up(self, operation: Operation, error: KVStoreError) -> None:
         """Fail an abandoned operation. Once its handle is done, nothing writes to the caller's arrays any more."""
-        self.post(lambda now: self.machine.give_up(operation, error), lambda _: operation.fail(error))
+        self.post(lambda now: self.state_machine.give_up(operation, error), lambda _: operation.fail(error))
 
     def open(self) -> Transport:
         """Large frames go to servers on this host through shared memory; what a lost connection took is repeated."""
@@ -170,7 +170,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     def check_links(self, network: ZmqTransport) -> None:
         """Warn once per outage, and let a timeout name the address and the cause."""
         super().check_links(network)
-        member, session = self.machine.member, self.machine.session
+        member, session = self.state_machine.member, self.state_machine.session
         if session is None or member.state is not MemberState.ACTIVE:
             return
         for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):

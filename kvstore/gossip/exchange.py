@@ -31,7 +31,7 @@ class PairExchange:
         timed_since: when the offer was sent, if the peer's values had already arrived. Such a peer answers at once,
             so the time until its answer measures the link's speed.
         received: the peer's values, once they are here. answered: the peer has promised to average, or refused.
-        heard: something came from the peer. reason: why the exchange failed; '' if it has not.
+        peer_responded: something came from the peer. reason: why the exchange failed; '' if it has not.
     """
 
     peer: Peer
@@ -41,12 +41,12 @@ class PairExchange:
     timed_since: float | None = None
     received: NDArray | None = None
     answered: bool = False
-    heard: bool = False
+    peer_responded: bool = False
     reason: str = ""
 
     @property
     def outcome(self) -> Outcome | None:
-        """How the exchange ended; None as long as it is under way."""
+        """How the exchange ended; None as long as it is in progress."""
         if self.reason:
             return Outcome.FAILED
         return Outcome.DONE if self.answered and self.received is not None else None
@@ -56,7 +56,7 @@ class PairExchange:
         if message.rank != self.peer.rank:
             text = f"the peer of worker {self.offer.rank} in round {self.offer.round} is worker {self.peer.rank}"
             return refusal(self.offer.rank, message, f"{text}, not {message.rank}")
-        self.heard = True
+        self.peer_responded = True
         if self.outcome is None and self.received is None:
             try:
                 self.received = self._read(message, frames)
@@ -71,7 +71,7 @@ class PairExchange:
             return  # late, from an earlier exchange
         if message.failure is not None:
             self.fail(f"worker {self.peer.rank} rejected the exchange: {message.failure.text}")
-        self.answered = self.heard = True
+        self.answered = self.peer_responded = True
 
     def fail(self, reason: str) -> None:
         """End the exchange without averaging, unless it has ended already."""

@@ -67,7 +67,7 @@ class FinalModel:
 
     def begin(self, call: Call, sequence: int, now: float) -> list[Action]:
         self._call, self._sequence = call, sequence
-        return self.tell(now)
+        return self.send_finish(now)
 
     def give_up(self) -> None:
         self._call = None
@@ -76,7 +76,7 @@ class FinalModel:
     def sequence(self) -> int | None:
         return self._sequence if self._call else None
 
-    def tell(self, now: float) -> list[Action]:
+    def send_finish(self, now: float) -> list[Action]:
         """Tell the coordinator whether the user waits, and which final model is here; `tick` repeats it if need be."""
         call, model = self._call, self._model
         self._again = now + self._config.retry
@@ -156,7 +156,7 @@ class FinalModel:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        actions = self.tell(now) if now >= self._again else []
+        actions = self.send_finish(now) if now >= self._again else []
         tree = self._tree
         if tree is not None and tree.gather.round < self._model.round:  # trained on since: the rest only takes memory
             self._tree, self._result, self._values = None, None, {}
@@ -201,7 +201,7 @@ class FinalModel:
             result = gather.result
         self._result, self._values = result, values
         tree.has_model, tree.sums = True, {}
-        return self.tell(now)
+        return self.send_finish(now)
 
 
 def digest_of(values: Values) -> str:

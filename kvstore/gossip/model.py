@@ -1,4 +1,4 @@
-"""A gossip worker's model: flat arrays by key, how they travel, and the average with a peer's selected elements.
+"""A gossip worker's model: flat arrays by key, how they are sent, and the average with a peer's selected elements.
 
 Nobody writes to the arrays in `LocalModel.values`. So they can be sent without a copy, and read from another thread.
 """
@@ -34,7 +34,7 @@ Change: TypeAlias = Mapping[Key, tuple[NDArray, NDArray]]
 
 @dataclass
 class LocalModel:
-    """This worker's model as other workers may get it. The parts of its machine share this object.
+    """This worker's model as other workers may get it. The parts of its state machine share this object.
 
     `schema` is None until the list of keys is complete. `round` is the last round that is over.
     """
@@ -107,10 +107,10 @@ class Schema:
         return round(elements * DTYPES[settings.value_dtype].itemsize)
 
     def select(self, round: int, values: Values) -> NDArray:
-        """Return the elements of a model that are exchanged in a round, as they travel.
+        """Return the elements of a model that are exchanged in a round, as they are sent.
 
         Raises:
-            NonFiniteError: one is NaN, infinite, or too large for the type in which values travel.
+            NonFiniteError: one is NaN, infinite, or too large for the type in which values are sent.
         """
         dtype = DTYPES[self.settings.value_dtype]
         with np.errstate(over="ignore"):  # found below
@@ -130,7 +130,7 @@ class Schema:
     def average(self, round: int, values: Values, sent: NDArray, received: NDArray) -> tuple[Change, float | None]:
         """Replace the selected elements in `values` by their mean with the peer's.
 
-        What travels in a shorter type leaves its rounding error with its owner, so that the mean of both models is
+        A value sent in a shorter type leaves its rounding error with its owner, so that the mean of both models is
         kept: x <- (sent + received) / 2 + (x - sent).
 
         Returns:

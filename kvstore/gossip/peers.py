@@ -26,7 +26,7 @@ class Peers:
         name, actions = self._names.pop(peer.endpoint, ""), list[Action]()
         if not name:
             name = f"peer-{len(self._names)}"
-            if len(self._names) == MOST_CONNECTIONS:  # a name that is connected anew gives up its old connection
+            if len(self._names) == MOST_CONNECTIONS:  # a name that is connected again gives up its old connection
                 name = self._names.pop(next(iter(self._names)))
             actions.append(Connect(name, peer.endpoint))
         self._names[peer.endpoint] = name
@@ -48,7 +48,7 @@ class Repeats:
 
 
 LARGEST_PROBE = 256 * 1024
-"""A probe is as large as an exchange, so that latency counts alike in both, but it has at most this many bytes."""
+"""A probe is as large as an exchange, so that latency counts equally in both, but it has at most this many bytes."""
 
 
 class _Probe(NamedTuple):

@@ -32,7 +32,7 @@ class Rounds:
 
     Attributes:
         closed: why this worker exchanges no more; '' while it does.
-        exchange: the exchange that is under way, if any; it ends with the round at the latest.
+        exchange: the exchange that is in progress, if any; it ends with the round at the latest.
         must_undo: the coordinator said that the last exchange has to be taken back.
         probes: measures the speeds to other workers.
         counters: rounds by their `Outcome`, those `undone`, and the `sent_bytes` and `received_bytes` of values.
@@ -69,7 +69,7 @@ class Rounds:
             # The peer has given up by now. The report lets the coordinator count on this worker in the next round.
             schema, text = self._model.schema, "this worker arrived too late for the round"
             was_last = schema is not None and schema.settings.rounds == self._round.round  # no other will end the call
-            return self._finish(Outcome.FAILED, text) if was_last else self._tell(Outcome.FAILED, text)
+            return self._finish(Outcome.FAILED, text) if was_last else self._send_round_end(Outcome.FAILED, text)
         return interrupted + self._start(now)
 
     def give_up(self) -> None:
@@ -77,11 +77,11 @@ class Rounds:
             self._call = None
 
     def close(self, reason: str) -> list[Action]:
-        """Exchange no more, for this reason. If a peer waits for this worker, it is told at once."""
+        """Exchange no more, for this reason. If a peer waits for this worker, it is notified at once."""
         self.closed = reason
         if self._report is not None or self.exchange is not None:
             return []
-        return self._tell(Outcome.IDLE, reason) + self._answer_early()
+        return self._send_round_end(Outcome.IDLE, reason) + self._answer_early()
 
     def undo(self, values: Values) -> None:
         """Take back what the last exchange changed, because the peer did not complete it."""
@@ -108,7 +108,7 @@ class Rounds:
         self._round, self._ends, self._report = message, now + message.timeout, None
         self.must_undo |= message.undo
         if self.closed:
-            return self._tell(Outcome.IDLE, self.closed)
+            return self._send_round_end(Outcome.IDLE, self.closed)
         schema = self._model.schema
         if message.round > current.round and message.probe is not None:
             size, timeout = schema.exchanged_bytes if schema else 0, max(message.timeout, self._config.retry)
@@ -119,7 +119,7 @@ class Rounds:
         return actions
 
     def receive_exchange(self, sender: str, message: Exchange, frames: Sequence[Frame]) -> list[Action]:
-        """Take a peer's values, and answer them. The exchange may be under way, be over, or not have begun."""
+        """Take a peer's values, and answer them. The exchange may be in progress, be over, or not have begun."""
         for exchange in (self.exchange, self._last):
             if exchange is not None and message.round == exchange.offer.round:
                 answer = exchange.receive(message, frames)
@@ -148,7 +148,7 @@ class Rounds:
     def receive_loaded(self, message: Loaded, now: float) -> list[Action]:
         self.probes.loaded(message, now)
         if self.exchange is not None and self.exchange.peer.rank == message.rank:
-            self.exchange.heard = True
+            self.exchange.peer_responded = True
         return []
 
     def lost(self, ranks: Sequence[int]) -> list[Action]:
@@ -160,7 +160,7 @@ class Rounds:
         if exchange is None:
             return []
         if now >= self._ends:
-            if not exchange.heard:
+            if not exchange.peer_responded:
                 self.probes.unreachable(exchange.peer.rank)
             return self._end_exchange(f"worker {exchange.peer.rank} did not respond in time")
         if not exchange.repeats.due(now):
@@ -183,11 +183,11 @@ class Rounds:
             return self._finish(Outcome.IDLE, "")
         try:
             sent = schema.select(message.round, call.values)
-        except NonFiniteError as error:  # the peer is told at once, and trains on
+        except NonFiniteError as error:  # the peer is notified at once, and trains on
             self._call = None
             self._model.round = message.round  # the round counts as over; if it was the last, no other will come
             call.handle.fail(error.fresh(rank=self._model.rank))
-            return self._tell(Outcome.FAILED, error.text) + self._answer_early()
+            return self._send_round_end(Outcome.FAILED, error.text) + self._answer_early()
         offer = Exchange(rank=self._model.rank, round=message.round, schema=schema.hash)
         repeats = Repeats(now, min(self._config.retry, message.timeout / 4))
         self.exchange = exchange = PairExchange(message.peer, offer, sent, repeats)
@@ -224,7 +224,7 @@ class Rounds:
         self._last, self.exchange = exchange, None
         return self._finish(exchange.outcome, exchange.reason, distance)
 
-    def _tell(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
+    def _send_round_end(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
         if not self.closed:
             self.counters[outcome] += 1
         self._report = RoundEnd(
@@ -235,7 +235,7 @@ class Rounds:
 
     def _finish(self, outcome: Outcome, reason: str, distance: float | None = None) -> list[Action]:
         """Report, and end the user's call. Others may get this model from now on, so nobody writes to it any more."""
-        actions = self._tell(outcome, reason, distance)
+        actions = self._send_round_end(outcome, reason, distance)
         call, self._call = self._call, None
         assert call is not None
         self._model.values, self._model.round = call.values, self._round.round

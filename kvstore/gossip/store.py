@@ -89,8 +89,8 @@ class GossipStore(BaseStore):
         self._thread = GossipThread(config, settings)
         self._thread.start()
         self._joined = time.monotonic()
-        self._thread.machine.member.report = self._report
-        self._first_pushes = FirstPushes(self._thread.machine.member.send_fingerprints)
+        self._thread.state_machine.member.report = self._report
+        self._first_pushes = FirstPushes(self._thread.state_machine.member.send_fingerprints)
         self._at_exit = AtExit(lambda failed: self._thread.close(leave=not failed))
 
     if not TYPE_CHECKING:  # type checkers report these calls before the program runs
@@ -117,27 +117,27 @@ class GossipStore(BaseStore):
     @property
     def rank(self) -> int:
         """This worker's rank. A worker that joins later gets a new rank."""
-        return self._thread.machine.rank
+        return self._thread.state_machine.rank
 
     @property
     def num_workers(self) -> int:
         """The number of workers at the time this worker joined."""
-        return self._thread.machine.num_workers
+        return self._thread.state_machine.num_workers
 
     @property
     def settings(self) -> GossipSettings:
         """The job's settings, which are those of rank 0."""
-        return self._thread.machine.settings
+        return self._thread.state_machine.settings
 
     @property
     def round(self) -> int:
         """The last completed round of the job. A worker that joins later does not start at 0."""
-        return self._thread.machine.model.round
+        return self._thread.state_machine.model.round
 
     def num_dead_node(self, role: str | None = None, timeout: float | None = None) -> int:
         """Return the number of dead processes in the job. `timeout` is ignored: the coordinator detects failures."""
         self._check_open()
-        return self._thread.machine.member.roster.num_dead(role_to_count(role))
+        return self._thread.state_machine.member.roster.num_dead(role_to_count(role))
 
     def is_capable(self, capability: str) -> bool:
         return False
@@ -248,7 +248,7 @@ class GossipStore(BaseStore):
         'rounds' counts rounds by outcome: 'done', 'idle', 'failed' and 'undone' (rolled back). 'total' has 'sent_bytes'
         and 'received_bytes' for exchanged values, and 'probe_bytes' for bandwidth measurements.
         """
-        rounds = self._thread.machine.rounds
+        rounds = self._thread.state_machine.rounds
         total = {name: rounds.counters[name] for name in ("sent_bytes", "received_bytes")}
         return {
             "rounds": {name: rounds.counters[name] for name in ("done", "idle", "failed", "undone")},
@@ -264,7 +264,7 @@ class GossipStore(BaseStore):
 
     def _report(self) -> Report:
         """Return the statistics for the heartbeat. Raw bytes are what exchanging whole models would have taken."""
-        counters = self._thread.machine.rounds.counters
+        counters = self._thread.state_machine.rounds.counters
         raw = counters["done"] * sum(_size(template) for template in [*self._templates.values()])
         return Report(
             seconds=time.monotonic() - self._joined, round=self.round, wait_seconds=self._thread.wait_seconds,
@@ -280,7 +280,7 @@ class GossipStore(BaseStore):
             for name in templates:
                 if name in self._templates:
                     raise KeyExistsError(f"key {name!r} is already part of the model", key=name)
-            if self._thread.machine.model.schema is not None:
+            if self._thread.state_machine.model.schema is not None:
                 raise KeyExistsError(
                     "cannot add keys after the first pushpull: initialize all keys of the model before it"
                 )
@@ -342,23 +342,23 @@ def _size(template: Template) -> int:
 
 
 class GossipThread(StateMachineThread[GossipWorker]):
-    """The thread that runs a gossip worker's machine and also listens for other workers."""
+    """The thread that runs a gossip worker's state machine and also listens for other workers."""
 
     def __init__(self, config: Config, settings: GossipSettings) -> None:
         scheduler = scheduler_endpoint(config)
-        machine = GossipWorker(config, settings, scheduler=scheduler, pid=os.getpid(), host=socket.gethostname())
-        super().__init__(config, machine)
+        state_machine = GossipWorker(config, settings, scheduler=scheduler, pid=os.getpid(), host=socket.gethostname())
+        super().__init__(config, state_machine)
         self.wait_seconds = 0.0
         """For how long callers have waited."""
 
     def run(self, what: str, begin: Callable[[GossipWorker, Call, float], list[Action]], **details: Any) -> Any:
-        """Begin a call of the user in the machine, which ends it by its deadline; return its result or raise its error.
+        """Run a user's call in the state machine, which ends it by its deadline. Return its result.
 
         `what`: the call as it should read in messages. `details`: see `Call`.
         """
         started = time.monotonic()
         call = Call(Handle(what), started + self._config.timeout, **details)
-        self.post(lambda now: self.machine.call(begin, call, now), call.handle.fail)
+        self.post(lambda now: self.state_machine.call(begin, call, now), call.handle.fail)
         try:
             return call.handle.wait()
         finally:
@@ -368,5 +368,5 @@ class GossipThread(StateMachineThread[GossipWorker]):
         """Listen for other workers too."""
         transport = super().open()
         endpoints = [transport.bind(wanted) for wanted in bind_endpoints(self._config)]
-        self.machine.member.endpoint = advertise(self._config, endpoints)
+        self.state_machine.member.endpoint = advertise(self._config, endpoints)
         return transport

@@ -1,4 +1,4 @@
-"""A gossip worker's machine: it decides what one worker of a gossip job sends, to the coordinator and to other workers.
+"""A gossip worker's state machine: it decides what the worker sends, to the coordinator and to other workers.
 
 Theory of operation
 
@@ -32,7 +32,7 @@ has begun may pass it, because the exchange ends with its round.
 *Parts.* `Member` enters the job and stays known in it, `Sources` gets the first model and hands models to others,
 `Rounds` exchanges, and `FinalModel` takes part in the tree. They share a `LocalModel`, and `Peers` for connections.
 `GossipWorker` gives each message to the part that it is for. It also holds the user's call, of which there is one at a
-time: the user's thread hands it over with a handle, and the machine ends the handle with a result or an error.
+time: the user's thread hands it over with a handle, and the state machine ends the handle with a result or an error.
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ class GossipWorker(MemberStateMachine):
         first = self.model.schema is None or bool(self.rounds.closed)
         self._close_schema()
         self.rounds.closed = ""
-        return (self._tell_ready(now) if first else []) + self.rounds.begin(call, now)
+        return (self._send_ready(now) if first else []) + self.rounds.begin(call, now)
 
     def final_model(self, call: Call, now: float) -> list[Action]:
         self._close_schema()
@@ -209,9 +209,9 @@ class GossipWorker(MemberStateMachine):
         self.member.peer_wait.stall = self._stall()
         actions = self.member.tick(now)
         if now >= self._ready_again and not self.rounds.closed:  # once closed, `Finish` takes the place of `Ready`
-            actions += self._tell_ready(now)
+            actions += self._send_ready(now)
         actions += self.sources.tick(now) + self.rounds.tick(now) + self.final.tick(now)
-        actions += self.member.tell_progress(self.sources.progressed_at, now)
+        actions += self.member.report_progress(self.sources.progressed_at, now)
         self._extend(self.sources.progressed_at)
         user = self._user
         if user is None:
@@ -274,8 +274,8 @@ class GossipWorker(MemberStateMachine):
         self.model.rank = start.rank
         self.settings = msgspec.json.decode(start.settings, type=GossipSettings)
         actions = self.sources.assign(start, now)
-        if self.model.schema is not None:  # this worker is rejoining, so repeat what it last told the coordinator
-            actions += self.final.tell(now) if self.rounds.closed else self._tell_ready(now)
+        if self.model.schema is not None:  # this worker is rejoining, so repeat its last message to the coordinator
+            actions += self.final.send_finish(now) if self.rounds.closed else self._send_ready(now)
         return actions
 
     # --- shared ---------------------------------------------------------------------------------------------------
@@ -284,7 +284,7 @@ class GossipWorker(MemberStateMachine):
         """Complete the list of keys, in the first round or final model; others may fetch the complete model then."""
         self.model.schema = self.model.schema or Schema(self.model.entries, self.settings)
 
-    def _tell_ready(self, now: float) -> list[Action]:
+    def _send_ready(self, now: float) -> list[Action]:
         assert self.model.schema is not None
         self._ready_again = now + self.config.retry
         return [Send(SCHEDULER, Ready(rank=self.rank, schema=self.model.schema.hash))]

@@ -30,7 +30,7 @@ class Handle:
         self.resolve = self._future.set_result
         self.interrupted: Callable[[], None] | None = None
         """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
-        self.on_waited: Callable[[float], None] | None = None  # told after each `wait` how many seconds it took
+        self.on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
 
     def __repr__(self) -> str:
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"
@@ -136,7 +136,7 @@ def without_frames(error: BaseException) -> BaseException:
 
 
 def done_at_once(what: str, call: Callable[[], Any]) -> Handle:
-    """Run `call` now; the handle holds its result or its error (KVStoreError and foreign ones alike)."""
+    """Run `call` now; the handle holds its result or its error of any type."""
     handle = Handle(what)
     try:
         handle.resolve(call())

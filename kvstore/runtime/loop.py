@@ -1,6 +1,6 @@
-"""Runs one machine over a transport: bytes to messages, messages to actions, actions to bytes; ticks in between.
+"""Runs one state machine over a transport: bytes to messages, messages to actions, actions to bytes; ticks in between.
 
-The simulator of the tests runs its machines by this loop too.
+The simulator of the tests runs its state machines by this loop too.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ TEXT_LIMIT = 4000
 
 
 class Loop:
-    """Runs a machine in the transport's thread. Whoever made the transport closes it."""
+    """Runs a state machine in the transport's thread. Whoever made the transport closes it."""
 
     def __init__(
         self,
-        machine: StateMachine,
+        state_machine: StateMachine,
         transport: Transport,
         wire: Wire,
         clock: Callable[[], float] = time.monotonic,
         tick_every: float = 0.1,
     ) -> None:
         """`clock` and `tick_every` are in seconds; there should be several ticks per heartbeat."""
-        self.machine = machine
+        self.state_machine = state_machine
         self.transport = transport
         self.wire = wire
         self._clock = clock
@@ -52,14 +52,14 @@ class Loop:
         self._has_refused = False
 
     @classmethod
-    def for_job(cls, config: Config, machine: StateMachine, transport: Transport, job: str = "") -> Self:
+    def for_job(cls, config: Config, state_machine: StateMachine, transport: Transport, job: str = "") -> Self:
         """Return a loop configured by `config`. `job`, if given, overrides the job's id there."""
         wire = Wire(job or config.job, config.limits, config.checksum)
-        return cls(machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))
+        return cls(state_machine, transport, wire, tick_every=min(0.1, config.heartbeat / 4))
 
     def run(self, stopped: Callable[[], bool] = lambda: False, after_step: Callable[[], object] = lambda: None) -> None:
-        """Step until the machine has finished or is `stopped`; `transport.wake` makes that noticed at once."""
-        while not (self.machine.finished or stopped()):
+        """Step until the state machine has finished or is `stopped`; `transport.wake` makes that noticed at once."""
+        while not (self.state_machine.finished or stopped()):
             self.step(self._tick_every)
             after_step()
 
@@ -70,7 +70,7 @@ class Loop:
             self.handle(sender, frames)
         now = self._clock()
         for name in self.transport.broken():
-            self._perform_safely(partial(self.machine.unreachable, name, now))
+            self._perform_safely(partial(self.state_machine.unreachable, name, now))
         if now >= self._next_tick:
             self._next_tick = now + self._tick_every
             self.tick()
@@ -87,7 +87,7 @@ class Loop:
             if isinstance(action, Send):
                 if not self.send(action) and action.to not in reported:
                     reported.add(action.to)
-                    pending.extend(self.machine.unreachable(action.to, self._clock()))
+                    pending.extend(self.state_machine.unreachable(action.to, self._clock()))
             elif isinstance(action, Connect):
                 self.transport.connect(action.to, action.endpoint)
                 self._connected.add(action.to)
@@ -101,7 +101,7 @@ class Loop:
         return self.transport.send(action.to, self.wire.encode(action.message, action.frames))
 
     def handle(self, sender: str, frames: Sequence[Frame]) -> None:
-        """Give an arrived message to the machine and do what it wants, or answer why the message was refused.
+        """Give an arrived message to the state machine and do what it wants, or answer why the message was refused.
 
         A message that cannot be read is answered, unless we connected to its sender: two processes that cannot read
         each other would answer each other's answers for ever. For the same reason a `Failed` is never answered.
@@ -109,7 +109,7 @@ class Loop:
         message: Message | None = None
         try:
             message, payload = self.wire.decode(frames)
-            actions = list(self.machine.receive(sender, message, payload, self._clock()))
+            actions = list(self.state_machine.receive(sender, message, payload, self._clock()))
         except Exception as error:
             kind = type(message).__name__
             if not isinstance(error, KVStoreError):
@@ -124,13 +124,13 @@ class Loop:
         self._perform_safely(lambda: actions)
 
     def tick(self) -> None:
-        self._perform_safely(lambda: self.machine.tick(self._clock()))
+        self._perform_safely(lambda: self.state_machine.tick(self._clock()))
         if self._has_refused:
             self._has_refused = False
             self.after_refusals()
 
     def _perform_safely(self, actions: Callable[[], Iterable[Action]]) -> None:
-        """Carry out all that the machine wants; a bug in it ends neither the process nor the job."""
+        """Carry out all that the state machine wants; a bug in it ends neither the process nor the job."""
         try:
             self.perform(list(actions()))
         except KVStoreError:
@@ -139,7 +139,7 @@ class Loop:
             self.report_bug("the state machine's actions failed")
 
     def report_bug(self, text: str, *arguments: object) -> None:
-        """Log the exception under way. The simulator raises it instead."""
+        """Log the current exception. The simulator raises it instead."""
         self._bugs.log(text, *arguments, level=logging.ERROR, traceback=True)
 
 

@@ -3,8 +3,8 @@
 A worker or server registers with the scheduler, again in every heartbeat, until `Start` says that it is in. From then
 on it sends a heartbeat in every heartbeat, and the answers tell which other processes are out. The same answers are
 the scheduler's heartbeat: a scheduler that has been silent for `dead_after` is lost. Time during which this process
-itself stood still does not count, since it could not hear anybody then. At the end the process says `Leave` until that
-is acknowledged.
+itself stood still does not count, since it could not receive anything then. At the end the process says `Leave` until
+that is acknowledged.
 
 What happens when the scheduler is lost, or took this process for lost, is the job's policy. In a job with servers it
 is the end. Where a process may return, as in a gossip job, it keeps what it has and registers again, under the rank
@@ -17,8 +17,8 @@ when the scheduler was lost: another one may take its place, and rounds go on me
 
     joining <--removed, scheduler silent--- active        where a process may return
 
-The machines of workers and servers each own a `Member`. They pass it the messages for which `concerns` is true, call
-`tick`, and act on `take_events`.
+The state machines of workers and servers each own a `Member`. They pass it the messages for which `concerns` is true,
+call `tick`, and act on `take_events`.
 """
 
 from __future__ import annotations
@@ -106,9 +106,8 @@ class Member:
     roster: this process's copy of the scheduler's table of slots.
     error: why the state is `failed`.
     waiting_text: what the job waits for, for people.
-    round: the last round in which this process took part, which it tells when it returns.
-    min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before, and were
-    lost.
+    round: the last round in which this process took part, which it reports when it returns.
+    min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before.
     trains: this worker has begun to push. holds_model: it has weights that the servers lack.
     report: returns the statistics to send with each heartbeat.
     """
@@ -147,7 +146,7 @@ class Member:
         self._silence = 0.0
         self._ticked = 0.0
         self._sent = -math.inf
-        self._told_progress = -math.inf
+        self._progress_sent_at = -math.inf
         self._pause = 1
         self._leave: Leave | None = None
 
@@ -206,7 +205,7 @@ class Member:
                 return []  # one message could not be read; that does not end the membership
         self._answered, self._silence = True, 0.0
         if self.state in (LEFT, FAILED):
-            return []  # was under way at the end
+            return []  # was in flight at the end
         match message:
             case Waiting():
                 self.waiting_text = message.text
@@ -222,7 +221,7 @@ class Member:
 
     def tick(self, now: float) -> list[Action]:
         """Give heartbeats, ask again for what was not answered, notice that the scheduler is gone."""
-        # While this process itself stood still, it could not hear anybody: that time proves nothing.
+        # While this process itself was suspended, it could not receive anything: that time proves nothing.
         self._silence += min(max(0.0, now - self._ticked), self.config.heartbeat)
         self._ticked = now
         if self.state in (LEFT, FAILED):
@@ -258,12 +257,12 @@ class Member:
         self.trains = True
         return [Send(SCHEDULER, Beat(trains=True, holds_model=self.holds_model))]
 
-    def tell_progress(self, progressed_at: float, now: float) -> list[Action]:
-        """Tell the scheduler that data has moved, if that is news and the last notice is old enough."""
+    def report_progress(self, progressed_at: float, now: float) -> list[Action]:
+        """Notify the scheduler that data has moved, if that is news and the last notice is old enough."""
         every = min(self.config.heartbeat, self.config.timeout / 8)
-        if self.state is not ACTIVE or progressed_at <= self._told_progress or now < self._told_progress + every:
+        if self.state is not ACTIVE or progressed_at <= self._progress_sent_at or now < self._progress_sent_at + every:
             return []
-        self._told_progress = now
+        self._progress_sent_at = now
         return [Send(SCHEDULER, Progress(every=every))]
 
     def learn_of(self, gone: Gone) -> None:
@@ -387,13 +386,13 @@ class Member:
 
 
 class MemberStateMachine(StateMachine):
-    """A machine that is a member of a job: that of a worker or a server."""
+    """A state machine that is a member of a job: that of a worker or a server."""
 
     member: Member
 
     @property
     def finished(self) -> bool:
-        """Whether this process has left the job. After a refusal the machine still runs, to tell its user."""
+        """Whether this process has left the job. After a refusal the state machine runs on, to report the error."""
         return self.member.state is LEFT
 
     def transfer(self) -> Transfer | None:

@@ -31,7 +31,7 @@ class Stall(NamedTuple):
 
 
 class PeerWait:
-    """The worker's machine keeps `stall` up to date, and passes on the scheduler's notices."""
+    """The worker's state machine keeps `stall` up to date, and passes on the scheduler's notices."""
 
     def __init__(self, config: Config) -> None:
         self.stall: Stall | None = None

@@ -40,7 +40,7 @@ class Connect:
 
 @dataclass(frozen=True)
 class Reconnect:
-    """Drop the connection called `to`, with everything that is queued for it, and open it anew."""
+    """Drop the connection called `to`, with everything that is queued for it, and open it again."""
 
     to: str
 

@@ -1,4 +1,4 @@
-"""The thread of a worker that owns its sockets. It runs the worker's machine, and takes tasks from any other thread."""
+"""The thread that owns a worker's sockets. It runs the worker's state machine, and takes tasks from other threads."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SAY_EVERY = 3.0
 """Every so many seconds `start` checks why it still waits, and logs the reason if that has changed."""
 CHECK_EVERY = 0.1  # seconds after which the thread checks again whether it has to stop
 HEAD_START = 0.3
-"""Seconds in which a Ctrl-C of the job reaches workers on other machines, before they hear that this one is lost."""
+"""Seconds in which a Ctrl-C of the job reaches workers on other machines, before they learn that this one is lost."""
 FLUSH = 2.0
 """Seconds that leaving the job may take; queued messages get as many to be sent."""
 
@@ -44,9 +44,9 @@ def _ignore(error: KVStoreError) -> None:
 
 
 class StateMachineThread(Generic[M]):
-    """Runs a machine in a thread of its own. All methods may be called from any thread."""
+    """Runs a state machine in a thread of its own. All methods may be called from any thread."""
 
-    def __init__(self, config: Config, machine: M) -> None:
+    def __init__(self, config: Config, state_machine: M) -> None:
         self._config = config
         self._tasks: deque[tuple[Task, OnFailure]] = deque()
         self._handover = threading.Lock()
@@ -57,7 +57,7 @@ class StateMachineThread(Generic[M]):
         """Set when this process has joined or was refused, or when the thread has ended."""
         self._stop = threading.Event()
         self._failure: BaseException | None = None
-        self.machine = machine
+        self.state_machine = state_machine
         self.network: ZmqTransport | None = None
         """The transport under any wrappers. It belongs to the thread."""
         self._scheduler_problem = ""
@@ -77,13 +77,13 @@ class StateMachineThread(Generic[M]):
             deadline = time.monotonic() + max(self._config.timeout, self._config.join_timeout or 0.0) + 2.0
             last_reason = ""
             while not self._settled.wait(SAY_EVERY):
-                reason = self._why_refused() or self.machine.member.waiting_text
+                reason = self._why_refused() or self.state_machine.member.waiting_text
                 if reason != last_reason:
                     log.warning("waiting to join the job: %s", reason)
                 last_reason = reason
-                if time.monotonic() > deadline:  # the machine ends by itself before that
+                if time.monotonic() > deadline:  # the state machine ends by itself before that
                     raise JoinError(f"could not join the job: {reason} (KVSTORE_JOIN_TIMEOUT sets the limit)")
-            error = self._failure or self.machine.member.error
+            error = self._failure or self.state_machine.member.error
             if isinstance(error, JoinError) and (reason := self._why_refused()):
                 raise JoinError(f"{error.text}. Diagnosis: {reason}", **error.facts)
             if error is not None:
@@ -106,13 +106,13 @@ class StateMachineThread(Generic[M]):
         if self._stop.is_set() or not self._thread.is_alive():
             self._stop.set()
             return
-        if leave and self.machine.member.joined and self.machine.member.error is None:
-            self.post(self.machine.member.leave)
+        if leave and self.state_machine.member.joined and self.state_machine.member.error is None:
+            self.post(self.state_machine.member.leave)
             self._thread.join(silence_limit(self._config) if self._config.gateway else FLUSH)  # an outage may delay it
         elif not leave:
             if isinstance(sys.exception() or getattr(sys, "last_value", None), KeyboardInterrupt):
                 time.sleep(HEAD_START)
-            self.post(lambda now: self.machine.member.abort())
+            self.post(lambda now: self.state_machine.member.abort())
         self._stop.set()
         self._wake()
         self._thread.join(FLUSH + 1.0)
@@ -153,18 +153,18 @@ class StateMachineThread(Generic[M]):
             self._end()
 
     def _serve(self, transport: Transport) -> None:
-        loop = Loop.for_job(self._config, self.machine, transport)
-        loop.perform(self.machine.member.join(time.monotonic()))
-        member, display = self.machine.member, TransferDisplay(self._config.progress)
+        loop = Loop.for_job(self._config, self.state_machine, transport)
+        loop.perform(self.state_machine.member.join(time.monotonic()))
+        member, display = self.state_machine.member, TransferDisplay(self._config.progress)
         next_look = 0.0
-        while not (self._stop.is_set() or self.machine.finished or (member.error and not member.joined)):
+        while not (self._stop.is_set() or self.state_machine.finished or (member.error and not member.joined)):
             loop.step(CHECK_EVERY)
             if member.joined or member.error is not None:
                 self._settled.set()
             self._work(loop)
             if (now := time.monotonic()) >= next_look:
                 next_look = now + CHECK_EVERY
-                display.show(self.machine.transfer(), member.name, now)
+                display.show(self.state_machine.transfer(), member.name, now)
                 if self.network is not None:
                     self.check_links(self.network)
         self._work(loop)
@@ -179,16 +179,16 @@ class StateMachineThread(Generic[M]):
                 on_failure(_as_error(error))
 
     def _end(self) -> None:
-        """Close the network, then end every call that is under way and every task that was handed over."""
+        """Close the network, then end every call that is in flight and every task that was handed over."""
         error = self._why_ended()
         try:
             if self._transport is not None:
-                well = self._failure is None and self.machine.member.error is None
+                well = self._failure is None and self.state_machine.member.error is None
                 # Servers and other workers have acknowledged what they needed by now. ZeroMQ may abort the process
                 # while it waits on a connection that goes on receiving, and closes it.
                 self._transport.close(FLUSH if well else 0.0, to=SCHEDULER)
         finally:
-            self.machine.end(error)
+            self.state_machine.end(error)
             while not self._ended:  # what is posted meanwhile fails here too, one after the other
                 if self._tasks:
                     _, on_failure = self._tasks.popleft()
@@ -200,7 +200,7 @@ class StateMachineThread(Generic[M]):
     def _why_ended(self) -> KVStoreError:
         if self._failure is not None:
             return _as_error(self._failure)
-        return self.machine.member.error or ClosedError("the store was closed before this operation completed")
+        return self.state_machine.member.error or ClosedError("the store was closed before this operation completed")
 
 
 def _as_error(error: BaseException) -> KVStoreError:

@@ -50,7 +50,7 @@ class Step(NamedTuple):
 
 
 Timer: TypeAlias = Callable[[str, Key, int], AbstractContextManager[None]]
-"""Lets a machine, which has no clock, time a step: `with timer(name, key, round): ...`."""
+"""Lets a state machine, which has no clock, time a step: `with timer(name, key, round): ...`."""
 
 
 class Trace:

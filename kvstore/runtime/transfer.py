@@ -1,4 +1,4 @@
-"""Shows the progress of a long transfer: a bar on a terminal, and a few log lines elsewhere."""
+"""Shows the progress of a long transfer: a bar on a terminal, or else a few log lines."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from kvstore.server.gossip.graph import Purpose, blocks, heaviest_matching, part
 from kvstore.server.gossip.speeds import SpeedBook, choose_threshold
 
 THRESHOLD_EVERY = 10
-"""The threshold of fast links is chosen anew after this many rounds, after probes, and when workers come or go."""
+"""The threshold of fast links is chosen again after this many rounds, after probes, and when workers come or go."""
 
 _UNKNOWN = float(np.finfo(np.float64).tiny)
 """The speed assumed for an unmeasured link: it is usable, but slower than any measured one."""
@@ -43,7 +43,7 @@ class Pairing:
 
 
 class Matcher:
-    """Chooses the pairs of each round, and remembers who met lately. After a restart, `join` everybody anew."""
+    """Chooses the pairs of each round, and remembers who met lately. After a restart, `join` all workers again."""
 
     def __init__(self, seed: int, t_thres: int, variant: str = "bridge") -> None:
         self._seed, self._t_thres, self._variant = seed, t_thres, variant

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.server.observe.history import PACE, History
-from kvstore.server.observe.shares import WORTH_TELLING
+from kvstore.server.observe.shares import NOTABLE_SHARE
 from kvstore.server.observe.view import View, view_of
 from kvstore.server.tables import plain
 
@@ -16,7 +16,7 @@ WIDTH = 66
 def progress(view: View) -> str:
     parts = [f"{view.pace:.{0 if view.pace > 100 else 1}f}/min"] if view.pace else []
     parts += [] if view.lost is None else [f"{100 * view.lost:.0f} % communication"]
-    parts += [f"{100 * view.waiting:.0f} % waiting"] if view.waiting and view.waiting >= WORTH_TELLING / 2 else []
+    parts += [f"{100 * view.waiting:.0f} % waiting"] if view.waiting and view.waiting >= NOTABLE_SHARE / 2 else []
     parts += [f"{plain(name)} {points[-1].mean:.4g}" for name, points in view.curves.items() if name != PACE]
     line = f"round {view.round}"
     for part in parts:  # as many as fit

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from kvstore.network.report import Report
 
-WORTH_TELLING = 0.1
+NOTABLE_SHARE = 0.1
 """The share of their time that the others have to lose by a worker before it is named."""
 
 
@@ -59,7 +59,7 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
     slow = {}
     for rank, share in shares.items():
         lost = (total - share.waiting) / (len(shares) - 1)
-        if lost >= WORTH_TELLING and share.waiting < lost / 4:
+        if lost >= NOTABLE_SHARE and share.waiting < lost / 4:
             slow[rank] = lost
     # A straggler hardly waits while the others do. If over a quarter of the workers look like that, none stands out.
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}

@@ -171,9 +171,10 @@ def _settings(job: JobStatus) -> list[str]:
     for rank, answer in job.answers.items():
         servers.setdefault(f"optimizer: {optimizer_summary(answer.optimizer)}", []).append(rank)
         servers.setdefault(f"compression: {compression_summary(answer.compression)}", []).append(rank)
-    alike = len(servers) <= 2  # one optimizer and one compression setting
+    is_uniform = len(servers) <= 2  # one optimizer and one compression setting
     return [
-        plain(text if alike else f"{text} (server {', '.join(map(str, ranks))})") for text, ranks in servers.items()
+        plain(text if is_uniform else f"{text} (server {', '.join(map(str, ranks))})")
+        for text, ranks in servers.items()
     ]
 
 
@@ -191,7 +192,7 @@ def _staleness(job: JobStatus) -> Table:
 
 
 def _key_rows(status: Status) -> list[dict[str, Any]]:
-    """Return the name and the numbers of each key, which travel as columns."""
+    """Return the name and the numbers of each key, which are sent as columns."""
     columns = {"key": status.keys, **status.per_key}
     return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=False)]
 

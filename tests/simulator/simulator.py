@@ -73,8 +73,8 @@ class _Process(Loop):
         """Run one event of this process, then check its machine."""
         try:
             call(*arguments)
-            check(self.machine)
-            finished = self.machine.finished
+            check(self.state_machine)
+            finished = self.state_machine.finished
         except Exception as error:
             error.add_note(f"in {self.node} at {self.simulator.now:.6f}; {self.simulator.story()}")
             raise
@@ -111,7 +111,7 @@ class _Process(Loop):
         self.event(self.handle, sender, frames)
 
     def _broken(self, to: str) -> None:
-        self.event(lambda: self.perform(self.machine.unreachable(to, self.simulator.now)))
+        self.event(lambda: self.perform(self.state_machine.unreachable(to, self.simulator.now)))
 
 
 class Simulator:
@@ -214,7 +214,7 @@ class Simulator:
 
     def machine(self, name: str) -> Any:
         """Return the machine that runs, or ran last, under a name."""
-        return self._processes[name].machine
+        return self._processes[name].state_machine
 
     @property
     def names(self) -> list[str]:
@@ -231,7 +231,7 @@ class Simulator:
         What it raises passes to the caller.
         """
         process = self._alive(name)
-        process.event(lambda: process.perform(method(process.machine) or ()))
+        process.event(lambda: process.perform(method(process.state_machine) or ()))
 
     def at(self, time: float, action: Callable[..., object], *arguments: Any) -> None:
         """Run `action(*arguments)` at a simulated time, for example `at(now + 3, kill, 'server-1')`."""

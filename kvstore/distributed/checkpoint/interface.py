@@ -41,7 +41,7 @@ class DistCheckpoints(Checkpoints):
     def __init__(
         self,
         config: Config,
-        machine: WorkerStateMachine,
+        state_machine: WorkerStateMachine,
         calls: Calls,
         settings: JobSettings,
         keys: Mapping[Key, DistKey],
@@ -50,7 +50,7 @@ class DistCheckpoints(Checkpoints):
     ) -> None:
         """`locked` takes the store's lock. Without `sync`, there are no common rounds and no periodic checkpoints."""
         super().__init__()
-        self._config, self._member, self._locked = config, machine.member, locked
+        self._config, self._member, self._locked = config, state_machine.member, locked
         self._calls, self._settings, self._keys = calls, settings, keys
         self._group = settings.group
         self.periodic = bool(config.snapshot_dir)
@@ -67,7 +67,7 @@ class DistCheckpoints(Checkpoints):
                 self.lacks_own_checkpoint = self.elastic and bool(self.resumption.restorer.own_file_problem)
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
-        self._writer = PeriodicWriter(self._worker(), config, machine, self.round_offset, self.periodic and sync)
+        self._writer = PeriodicWriter(self._worker(), config, state_machine, self.round_offset, self.periodic and sync)
 
     @property
     def periodic_due(self) -> bool:

@@ -55,12 +55,12 @@ class PeriodicWriter:
     """One worker's part in periodic checkpoints."""
 
     def __init__(
-        self, worker: WorkerState, config: Config, machine: WorkerStateMachine, round_offset: int, enabled: bool
+        self, worker: WorkerState, config: Config, state_machine: WorkerStateMachine, round_offset: int, enabled: bool
     ) -> None:
         """`round_offset`: the rounds of the training before this job."""
         self.enabled = enabled
         self._worker, self._calls, self._rank = worker, worker.calls, worker.rank
-        self._machine = machine
+        self._state_machine = state_machine
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
@@ -84,12 +84,12 @@ class PeriodicWriter:
         """Note a new entry of the registry."""
         if self.enabled:
             self._pinned.append(entry)
-            self._machine.member.holds_model |= entry.replicated
+            self._state_machine.member.holds_model |= entry.replicated
 
     @property
     def due(self) -> bool:
         """Whether a checkpoint follows the current step."""
-        return self._round + 1 in (self._announced, *self._machine.snapshot_rounds)
+        return self._round + 1 in (self._announced, *self._state_machine.snapshot_rounds)
 
     def before_push(self, pushed: Sequence[DistKey], user_state: UserState) -> None:
         """If a step begins with this push, take the checkpoint that was announced, and announce one that is due."""
@@ -105,7 +105,7 @@ class PeriodicWriter:
         busy = bool(self._writers) or (self._writing is not None and not self._writing.done())
         leads = self._announced in ended and not busy
         # The leader does not know how far the others are with their files, so they may be one behind.
-        follows = any(round in ended for round in self._machine.snapshot_rounds) and len(self._writers) <= 1
+        follows = any(round in ended for round in self._state_machine.snapshot_rounds) and len(self._writers) <= 1
         number = ahead.rounds_in_all
         if leads or follows:
             _logging_failure(number, partial(self._take, number, user_state, leads))
@@ -123,12 +123,12 @@ class PeriodicWriter:
 
     def _announce(self, number: int, busy: bool) -> None:
         """Tell all workers that a checkpoint follows this step, if this is the lowest live rank."""
-        member = self._machine.member
+        member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
             return
         if busy:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)
-        elif self._machine.member.holds_model and not self._folder.is_dir():
+        elif self._state_machine.member.holds_model and not self._folder.is_dir():
             log.warning(
                 "skipping the checkpoint of round %d: rank %d cannot find the directory %s",
                 number,
@@ -167,7 +167,7 @@ class PeriodicWriter:
         self._copied_bytes = sum(array.nbytes for named in (model, *arrays.values()) for array in named.values())
         self._writes_own_file |= bool(arrays)  # even an empty one from then on: a missing file counts as lost
         checkpoint = PeriodicCheckpoint(
-            self._folder, number, short_name(self._machine.member.job), self._num_servers + 1
+            self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
         def write() -> None:

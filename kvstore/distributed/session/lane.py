@@ -37,7 +37,7 @@ P = TypeVar("P", Push, Pull)
 
 @dataclass
 class _Window(Generic[P]):
-    """A priority queue of parts. `flights` has the messages under way by their numbers, and `bytes` their size."""
+    """A priority queue of parts. `flights` has the messages in flight by their numbers, and `bytes` their size."""
 
     queue: list[tuple[int, int, P]] = field(default_factory=list)
     flights: dict[int, dict[P, None]] = field(default_factory=dict)

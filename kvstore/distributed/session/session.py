@@ -260,7 +260,7 @@ class Session:
 
     def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | None:
         if part.operation.done:
-            return None  # its caller has been told, and may use the memory for something else
+            return None  # its caller has got an error, and may use the memory for something else
         try:
             if self._timer is None:
                 part.take(value, frame)

@@ -7,7 +7,7 @@
     worker ── Ready ──▶ coordinator        it has all its keys; rounds begin when all have the same ones
            ◀── Round ──                    this round's peer
     worker ◀─ Exchange ─▶ worker           the selected elements of both; each answers the other's with Exchanged
-    worker ── RoundEnd ──▶ coordinator     how it went, and how fast; the next Round follows when all have told
+    worker ── RoundEnd ──▶ coordinator     how it went, and how fast; the next Round follows when all have reported
     worker ── Finish ──▶ coordinator       the last round is done: who waits for the final model, who has one
            ◀── Gather ──                   its place in a tree of workers, along which models are summed
     worker ── Fetch ──▶ child worker       answered by Model, the sum of the models below

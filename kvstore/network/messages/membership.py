@@ -118,7 +118,7 @@ class Activity(StrEnum):
 
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
-    `holds_model`: it has weights that the servers lack, and which a newcomer could get from a snapshot only.
+    `holds_model`: it has weights that the servers lack, and which a replacement could get only from a checkpoint.
     `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`."""
 
     trains: bool = False
@@ -160,5 +160,5 @@ class Exited(Tagged, frozen=True, kw_only=True, tag="exited"):
     rank: Rank
     code: int
     replaced: bool = False
-    incarnation: Count | None = None  # of a process that tells of itself: another may have its rank by now
+    incarnation: Count | None = None  # of a process that reports its own exit: another may have its rank by now
     vacates: bool = False

@@ -151,7 +151,9 @@ def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> No
     job.parallel(lambda store: store.init({"on 0": flat(3), "on 1": flat(2)}))
     lost = PeerLostError("server 0 was lost", role="server", rank=0)
     for thread in (store._thread for store in job.stores):
-        thread.post(lambda now, session=thread.machine.session: session.fail_server(0, lost) or [], lambda error: None)
+        thread.post(
+            lambda now, session=thread.state_machine.session: session.fail_server(0, lost) or [], lambda error: None
+        )
     assert job.parallel(lambda store: store.broadcast("on 1", np.full(2, 5 + store.rank)).tolist()) == [[5, 5]] * 2
     assert all(isinstance(error, PeerLostError) for error in job.errors(lambda store: store.broadcast("on 0", flat(3))))
 

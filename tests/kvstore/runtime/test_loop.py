@@ -82,7 +82,7 @@ class Scripted:
 
     def __init__(self) -> None:
         self.finished = False
-        self.heard: list[tuple[str, Message, list[bytes], float]] = []
+        self.received: list[tuple[str, Message, list[bytes], float]] = []
         self.ticks: list[float] = []
         self.lost: list[str] = []
         self.answer: Callable[[Message], Iterable[Action]] = lambda message: []
@@ -90,7 +90,7 @@ class Scripted:
         self.on_lost: Callable[[str], Iterable[Action]] = lambda to: []
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> Iterable[Action]:
-        self.heard.append((sender, message, [bytes(frame) for frame in frames], now))
+        self.received.append((sender, message, [bytes(frame) for frame in frames], now))
         return self.answer(message)
 
     def unreachable(self, to: str, now: float) -> Iterable[Action]:
@@ -130,7 +130,7 @@ def test_messages_reach_the_machine_and_its_actions_happen_in_order(bench: Bench
     ]
     bench.deliver(Leave(sequence=5), frames=[b"frame"])
     bench.loop.step(1.0)
-    assert bench.machine.heard == [(PEER, Leave(sequence=5), [b"frame"], 100.0)]
+    assert bench.machine.received == [(PEER, Leave(sequence=5), [b"frame"], 100.0)]
     assert bench.transport.connected == {"server-0": "tcp://127.0.0.1:1"}
     assert bench.transport.sent == [("server-0", Beat(), []), (PEER, Ack(sequences=[5]), [b"payload"])]
 
@@ -150,7 +150,7 @@ def test_adopt_changes_the_job_of_what_is_read_and_written(bench: Bench) -> None
     bench.deliver(Beat(), job="job")
     bench.deliver(Beat(), job="new job")
     bench.loop.step(0)
-    assert len(bench.machine.heard) == 1 and len(bench.failures()) == 1
+    assert len(bench.machine.received) == 1 and len(bench.failures()) == 1
 
 
 def test_ticks_come_on_time_and_waits_end_at_the_next_one(bench: Bench) -> None:
@@ -242,7 +242,7 @@ def test_a_failure_is_never_answered_with_a_failure(bench: Bench) -> None:
     bench.machine.answer = refuse
     bench.deliver(Failed(failure=Failure("JoinError", "x"), sequence=1))
     bench.loop.step(0)
-    assert bench.machine.heard and not bench.transport.sent
+    assert bench.machine.received and not bench.transport.sent
 
 
 @pytest.mark.parametrize("frames", [[], [b"\xc1"], [b""], [b"junk"], Wire("old").encode(Leave(sequence=7))])
@@ -250,7 +250,7 @@ def test_what_cannot_be_read_is_answered_to_those_who_connected_to_us_only(bench
     bench.loop.perform([Connect("scheduler", "tcp://127.0.0.1:1")])
     bench.transport.arrive = [("scheduler", frames), (PEER, frames)]
     bench.loop.step(0)
-    assert not bench.machine.heard
+    assert not bench.machine.received
     assert [(to, type(message)) for to, message, _ in bench.transport.sent] == [(PEER, Failed)]
     assert bench.failures()[0].failure.error == "ProtocolError" and bench.failures()[0].sequence is None
 
@@ -348,7 +348,7 @@ def test_hostile_input_over_a_real_socket_harms_nothing(tmp_path: Path, caplog: 
     caplog.set_level(logging.ERROR)
     marker = tmp_path / "marker"
     transport, machine = ZmqTransport(Config()), Scripted()
-    machine.answer = lambda message: [Send(machine.heard[-1][0], Ack(sequences=[1]))]
+    machine.answer = lambda message: [Send(machine.received[-1][0], Ack(sequences=[1]))]
     loop = Loop(machine, transport, Wire("job"))
     context = zmq.Context()
     attacker, friend = context.socket(zmq.DEALER), context.socket(zmq.DEALER)
@@ -370,7 +370,7 @@ def test_hostile_input_over_a_real_socket_harms_nothing(tmp_path: Path, caplog: 
                 answers.append(Wire().decode(attacker.recv_multipart())[0])
         assert len(answers) == len(messages)
         assert all(isinstance(a, Failed) and a.failure.error == "ProtocolError" for a in answers)
-        assert not marker.exists() and not machine.heard
+        assert not marker.exists() and not machine.received
         attacker.send_multipart([b"x", bytes(Limits.frame + 1)])  # its connection is cut; nobody else's
         friend.send_multipart([bytes(frame) for frame in Wire("job").encode(AskStatus(sequence=1))])
         while not friend.poll(0) and time.monotonic() < end:

@@ -191,7 +191,7 @@ class Leftover:
     finished = False
 
     def __init__(self) -> None:
-        self.heard: list[Any] = []
+        self.received: list[Any] = []
 
     def start(self) -> list[Action]:
         entry = AssignEntry("w", (10,), "float32", 2, True)
@@ -207,7 +207,7 @@ class Leftover:
         ]  # fmt: skip
 
     def receive(self, sender: str, message: Any, frames: Any, now: float) -> list[Action]:
-        self.heard.append(message)
+        self.received.append(message)
         return []
 
     def unreachable(self, to: str, now: float) -> list[Action]:
@@ -221,8 +221,8 @@ def test_leftover_of_an_older_job_is_refused_and_changes_nothing(cluster: Any) -
     cluster.simulator.add("leftover", Leftover(), wire=Wire("older job"))
     cluster.simulator.call("leftover", lambda machine: machine.start())
     leftover = cluster.simulator.machine("leftover")
-    cluster.run_until(lambda: len(leftover.heard) == 4, 5.0, "four refusals")
-    for message in leftover.heard:
+    cluster.run_until(lambda: len(leftover.received) == 4, 5.0, "four refusals")
+    for message in leftover.received:
         assert message.failure.error == "ProtocolError"
         assert "message for job 'older job', but this is job 'job'" in message.failure.text
     cluster.wait(begin_round(cluster, [0, 1, 2]))

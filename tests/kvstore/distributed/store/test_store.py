@@ -287,7 +287,7 @@ def test_what_cannot_be_encoded_fails_alone(make_job: MakeJob) -> None:
 def test_errors_do_not_collect_tracebacks(make_job: MakeJob) -> None:
     store = make_job().stores[0]
     store.init("w", np.ones(2, np.float32))
-    store._thread.machine.session.fail_all(KVStoreError("over"))
+    store._thread.state_machine.session.fail_all(KVStoreError("over"))
     lengths = []
     for _ in range(3):
         with pytest.raises(KVStoreError, match="over") as error:
