@@ -67,7 +67,7 @@ def test_wrong_values_fail_the_exchange_before_they_are_acknowledged(
     assert receiver.outcome is Outcome.FAILED
     assert reason in receiver.reason
     receiver.receive_answer(Exchanged(rank=1, round=5))
-    assert receiver.receive(offer(1), frames()).failure is not None, "the peer was told that it failed"
+    assert receiver.receive(offer(1), frames()).failure is not None, "the peer was notified that it failed"
     assert receiver.outcome is Outcome.FAILED
 
 

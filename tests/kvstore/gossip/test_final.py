@@ -110,7 +110,7 @@ def test_without_any_round(kind: type) -> None:
         np.testing.assert_array_equal(found, first)
 
 
-def test_who_has_it_hands_it_on_though_it_was_not_told_at_first() -> None:
+def test_who_has_it_hands_it_on_though_it_was_not_notified_at_first() -> None:
     """Its own call has ended, so it asks for nothing any more."""
     cluster = trained(3)
     *early, late = cluster.trainers
@@ -118,7 +118,7 @@ def test_who_has_it_hands_it_on_though_it_was_not_told_at_first() -> None:
     found = gather(cluster, early)
     joiner = cluster.join()
     joiner.stop_after = 0
-    cluster.run_until(lambda: joiner.rests, 10.0, "the newcomer's model")
+    cluster.run_until(lambda: joiner.rests, 10.0, "the joiner's model")
     cluster.simulator.lose(lambda sender, to, message: isinstance(message, Gather) and to == early[0].name)
     np.testing.assert_array_equal(gather(cluster, [joiner])[0], found[0])
 
@@ -152,11 +152,11 @@ def test_a_lost_word_that_it_came_is_repeated() -> None:
     """Else all would wait until their timeout."""
     cluster, lost = trained(3), []
 
-    def told(sender: str, to: str, message: object) -> bool:
+    def is_dropped(sender: str, to: str, message: object) -> bool:
         lost.append(isinstance(message, Finish) and message.result is not None)
         return lost[-1]
 
-    cluster.simulator.lose(told)
+    cluster.simulator.lose(is_dropped)
     gather(cluster, cluster.trainers)
     assert any(lost)
 

@@ -1,4 +1,4 @@
-"""Masks of gossip rounds: the recorded vector, the statistics, both ends alike."""
+"""Masks of gossip rounds: the recorded vector, the statistics, both ends equal."""
 
 from __future__ import annotations
 

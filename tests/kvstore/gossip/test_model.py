@@ -75,7 +75,7 @@ def test_selected_elements_become_the_mean_on_both_sides() -> None:
 
 @pytest.mark.parametrize("wire", ["float32", "float16", "bfloat16"])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_the_mean_of_two_models_is_kept_whatever_travels(dtype: str, wire: str) -> None:
+def test_the_mean_of_two_models_is_kept_in_every_wire_type(dtype: str, wire: str) -> None:
     random = np.random.default_rng(1)
     first, second = random.normal(size=(2, 1000)).astype(dtype)
     a, b, _ = exchanged(dtype, first, second, c=1, value_dtype=wire)
@@ -110,7 +110,7 @@ def test_what_cannot_be_averaged_is_refused(value: float, wire: str) -> None:
     assert (error.value.key, error.value.count) == ("w", 1)
 
 
-def test_models_travel_in_frames() -> None:
+def test_models_are_sent_in_frames() -> None:
     layout = entries(
         a=("float32", (Limits.frame // 4 + 1,)), z=("float32", (0, 3)), h=("bfloat16", (2, 2)), s=("int64", ())
     )

@@ -69,7 +69,7 @@ class Worker:
         self.box = [send for send in self.box if send not in found]
         return found
 
-    def told(self) -> list[RoundEnd]:
+    def reports(self) -> list[RoundEnd]:
         assert all(send.to == SCHEDULER for send in self.box if isinstance(send.message, RoundEnd))
         return [send.message for send in self.take(RoundEnd) if isinstance(send.message, RoundEnd)]
 
@@ -124,7 +124,7 @@ def test_a_round_with_a_faster_peer() -> None:
     deliver(worker, other, Exchanged)
     deliver(other, worker, Exchanged)
     assert result(handle) == result(waiting) == [3.0] * 4
-    first, second = worker.told()[0], other.told()[0]
+    first, second = worker.reports()[0], other.reports()[0]
     assert (first.outcome, first.round, first.distance) == (Outcome.DONE, 1, 4.0)
     assert first.speeds == [], "it waited for the other's user, which tells nothing of the link"
     assert second.speeds == [Speed(0, 32.0)]
@@ -137,10 +137,10 @@ def test_an_idle_round_and_a_repeated_one() -> None:
     assert not handle.done()
     worker.round(7)
     assert result(handle) == [2.0] * 4
-    (end,) = worker.told()
+    (end,) = worker.reports()
     assert end.outcome is Outcome.IDLE
     worker.round(7)
-    assert worker.told() == [end], "what it told was lost"
+    assert worker.reports() == [end], "its report was lost"
     worker.round(6)
     assert worker.box == []
 
@@ -155,7 +155,7 @@ def test_no_answer_leaves_the_model_as_it_was() -> None:
     assert not handle.done()
     worker.tick(108.0)
     assert result(handle) == [2.0] * 4
-    (end,) = worker.told()
+    (end,) = worker.reports()
     assert (end.outcome, end.speeds) == (Outcome.FAILED, [Speed(1, 0.0)])
     assert "worker 1 did not respond" in end.reason
 
@@ -168,14 +168,14 @@ def test_a_busy_peer_does_not_count_as_unreachable() -> None:
     assert isinstance(load.message, Load)
     worker.receive(Loaded(sequence=load.message.sequence, rank=1))
     worker.tick(108.0)
-    assert worker.told()[0].speeds == []
+    assert worker.reports()[0].speeds == []
 
 
 def test_a_worker_that_comes_too_late_takes_part_in_the_next_round() -> None:
     worker, other = pair()
     worker.now = other.now = 109.0
     handle = worker.begin(2.0)
-    assert [(end.round, end.outcome) for end in worker.told()] == [(1, Outcome.FAILED)]
+    assert [(end.round, end.outcome) for end in worker.reports()] == [(1, Outcome.FAILED)]
     assert not handle.done()
     worker.round(2, 1)
     other.round(2, 0)
@@ -225,10 +225,10 @@ def test_a_lost_peer_ends_the_exchange_at_once() -> None:
     assert not handle.done()
     worker.do(worker.rounds.lost([1]))
     assert result(handle) == [2.0] * 4
-    assert worker.told()[0].reason == "the peer was lost"
+    assert worker.reports()[0].reason == "the peer was lost"
 
 
-def test_a_damaged_model_is_not_sent_and_the_peer_hears_of_it() -> None:
+def test_a_damaged_model_is_not_sent_and_the_peer_learns_of_it() -> None:
     worker, other = pair()
     waiting = other.begin(4.0)
     bad = worker.begin(float("nan"))
@@ -240,7 +240,7 @@ def test_a_damaged_model_is_not_sent_and_the_peer_hears_of_it() -> None:
     deliver(other, worker, Exchange)
     deliver(worker, other, Exchanged)
     assert result(waiting) == [4.0] * 4
-    assert "NaN" in other.told()[0].reason
+    assert "NaN" in other.reports()[0].reason
 
 
 def test_a_call_after_an_interrupted_one_does_not_take_over_its_exchange() -> None:
@@ -249,7 +249,7 @@ def test_a_call_after_an_interrupted_one_does_not_take_over_its_exchange() -> No
     worker.begin(2.0)
     waiting = other.begin(4.0)
     again = worker.begin(6.0)
-    assert [end.outcome for end in worker.told()] == [Outcome.FAILED]
+    assert [end.outcome for end in worker.reports()] == [Outcome.FAILED]
     for kind in (Exchange, Exchanged):
         deliver(worker, other, kind)
         deliver(other, worker, kind)
@@ -277,7 +277,7 @@ def test_values_of_other_rounds_are_refused_or_kept() -> None:
     behind, ahead = Worker(0), Worker(0)
     behind.round(4, 1)
     behind.receive(send.message, send.frames)
-    assert behind.box == [], "its own Round is still under way"
+    assert behind.box == [], "its own Round is still in flight"
     ahead.round(6, 1)
     ahead.receive(send.message, send.frames)
     (answer,) = ahead.take(Exchanged)
@@ -286,4 +286,4 @@ def test_values_of_other_rounds_are_refused_or_kept() -> None:
     worker.do(worker.rounds.close("worker 0 has finished training"))
     worker.receive(send.message, send.frames)
     deliver(worker, other, Exchanged)
-    assert "has finished training" in other.told()[0].reason
+    assert "has finished training" in other.reports()[0].reason

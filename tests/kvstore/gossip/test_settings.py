@@ -35,6 +35,6 @@ def test_what_is_out_of_range_is_named(name: str, value: object) -> None:
     assert error.value.parameter == name
 
 
-def test_an_unknown_name_is_told_with_the_nearest() -> None:
+def test_an_unknown_name_is_reported_with_the_nearest() -> None:
     with pytest.raises(ParameterError, match="no parameter 't_tres'; did you mean 't_thres'"):
         read_gossip_settings({"KVSTORE_GOSSIP_T_TRES": "5"})

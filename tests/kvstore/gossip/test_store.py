@@ -90,7 +90,7 @@ def make_job() -> Iterator[Callable[..., Job]]:
         job.close()
 
 
-def test_models_begin_as_rank_0s_are_averaged_and_end_alike(make_job: Callable[..., Job]) -> None:
+def test_models_begin_as_rank_0s_are_averaged_and_end_identical(make_job: Callable[..., Job]) -> None:
     job = make_job(2)
 
     def train(store: GossipStore) -> list[Any]:
@@ -179,7 +179,7 @@ def test_a_damaged_model_is_refused_and_the_others_go_on(make_job: Callable[...,
     assert job.parallel(train) == [[0.5] * 4] * 2
 
 
-def test_what_is_wrong_is_told_before_anything_is_sent(make_job: Callable[..., Job]) -> None:
+def test_what_is_wrong_is_reported_before_anything_is_sent(make_job: Callable[..., Job]) -> None:
     (store,) = make_job(1).stores
     model = {"a": np.zeros(2, np.float32), "b": np.zeros(3, np.float32)}
     with pytest.raises(KeyNotInitializedError):
@@ -224,13 +224,13 @@ def test_other_names_are_no_attributes() -> None:
     assert not hasattr(GossipStore.__new__(GossipStore), "pushpul")
 
 
-def test_settings_must_be_alike(make_job: Callable[..., Job]) -> None:
+def test_settings_must_match(make_job: Callable[..., Job]) -> None:
     job = make_job(2, others={"c": 7})
     assert job.stores == []
     assert all(isinstance(error, MismatchError) and "c=7 instead of 1" in str(error) for error in job.errors)
 
 
-def test_models_must_be_alike(make_job: Callable[..., Job]) -> None:
+def test_models_must_match(make_job: Callable[..., Job]) -> None:
     job = make_job(2)
 
     def start(store: GossipStore) -> object:

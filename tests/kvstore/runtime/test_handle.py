@@ -38,27 +38,27 @@ def test_done_at_once_keeps_result_or_error() -> None:
 
 
 def test_callbacks_run_once_whether_they_come_before_or_after_the_end() -> None:
-    told: list[tuple[str, object]] = []
+    calls: list[tuple[str, object]] = []
     handle = Handle("pull of 'w'")
-    handle.add_done_callback(lambda finished: told.append(("before", finished.wait(0))))
-    assert told == []
+    handle.add_done_callback(lambda finished: calls.append(("before", finished.wait(0))))
+    assert calls == []
     handle.resolve(7)
-    assert told == [("before", 7)]
-    handle.add_done_callback(lambda finished: told.append(("after", finished.wait(0))))
-    assert told == [("before", 7), ("after", 7)]
+    assert calls == [("before", 7)]
+    handle.add_done_callback(lambda finished: calls.append(("after", finished.wait(0))))
+    assert calls == [("before", 7), ("after", 7)]
     failed = Handle("push of 'w'")
-    failed.add_done_callback(lambda finished: told.append(("failed", finished.succeeded())))
+    failed.add_done_callback(lambda finished: calls.append(("failed", finished.succeeded())))
     failed.fail(KeyNotInitializedError("no key 'w'", key="w"))
-    assert told[2:] == [("failed", False)]
+    assert calls[2:] == [("failed", False)]
 
 
 def test_a_callback_that_fails_keeps_nobody_waiting(caplog: pytest.LogCaptureFixture) -> None:
-    told: list[object] = []
+    calls: list[object] = []
     handle = Handle("pull of 'w'")
-    handle.add_done_callback(lambda finished: told.remove(finished))
-    handle.add_done_callback(told.append)
+    handle.add_done_callback(lambda finished: calls.remove(finished))
+    handle.add_done_callback(calls.append)
     handle.resolve(7)
-    assert told == [handle]
+    assert calls == [handle]
     assert "ValueError" in caplog.text
 
 

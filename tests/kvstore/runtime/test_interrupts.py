@@ -55,7 +55,7 @@ def test_what_ended_a_wait_may_be_raised_at_the_end_after_all() -> None:
 
 
 def test_other_handlers_and_other_threads() -> None:
-    """A handler that raises nothing runs at once; other threads hear of no signal."""
+    """A handler that raises nothing runs at once; other threads get no signal."""
     seen: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, frame: seen.append(number))
     try:

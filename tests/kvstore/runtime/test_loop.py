@@ -31,7 +31,7 @@ SEED = 7
 
 
 class Recorded:
-    """A transport that gives what it is told to and keeps what is sent."""
+    """A transport that delivers scripted messages and keeps what is sent."""
 
     node = "ffeeddccbbaa0099"
 
@@ -78,7 +78,7 @@ class Recorded:
 
 
 class Scripted:
-    """A machine that keeps what it is told, and answers or raises as scripted."""
+    """A state machine that keeps its messages, and answers or raises as scripted."""
 
     def __init__(self) -> None:
         self.finished = False
@@ -135,7 +135,7 @@ def test_messages_reach_the_machine_and_its_actions_happen_in_order(bench: Bench
     assert bench.transport.sent == [("server-0", Beat(), []), (PEER, Ack(sequences=[5]), [b"payload"])]
 
 
-def test_a_lost_connection_is_told_and_opened_anew_if_the_machine_wants_that(bench: Bench) -> None:
+def test_a_lost_connection_is_reported_and_reopened_if_the_state_machine_wants_that(bench: Bench) -> None:
     bench.machine.on_lost = lambda to: [Reconnect(to), Send(to, Beat())]
     bench.transport.breaks = ["server-0"]
     bench.loop.step(0)
@@ -166,7 +166,7 @@ def test_ticks_come_on_time_and_waits_end_at_the_next_one(bench: Bench) -> None:
     assert len(bench.machine.ticks) == 6
 
 
-def test_a_peer_that_cannot_be_reached_is_told_once_and_the_rest_still_sent(bench: Bench) -> None:
+def test_a_peer_that_cannot_be_reached_is_reported_once_and_the_rest_still_sent(bench: Bench) -> None:
     bench.transport.down = {"aa", "bb"}
     bench.machine.on_lost = lambda to: [Send("aa", Beat()), Send("bb", Beat()), Send(PEER, Roster())]
     bench.loop.perform([Send("aa", Beat()), Send("aa", Beat()), Send(PEER, Beat())])

@@ -61,7 +61,7 @@ def error_of(member: Member) -> KVStoreError:
     return event
 
 
-def test_life_from_joining_to_leaving() -> None:
+def test_from_joining_to_leaving() -> None:
     member = worker()
     steps: list[tuple[float, Message | None, list[Action]]] = [
         (0.5, None, []),
@@ -160,7 +160,7 @@ def test_refusal_ends_joining_at_once(name: str, kind: type[KVStoreError]) -> No
     check(member)
 
 
-def test_each_peer_is_told_once() -> None:
+def test_each_peer_is_reported_once() -> None:
     member = started_worker()
     left = Gone(Role.WORKER, 0, False)
     member.receive(Roster(gone=[LOST_SERVER]), 1.0)
@@ -205,16 +205,16 @@ def test_own_standstill_is_not_the_schedulers_silence() -> None:
     assert member.state is MemberState.ACTIVE
 
 
-def test_scheduler_that_stops_answering_while_joining_is_lost_but_one_never_heard_is_not() -> None:
-    heard, unheard = worker(), worker()
-    for member in (heard, unheard):
+def test_scheduler_that_stops_answering_while_joining_is_lost_but_one_that_never_answered_is_not() -> None:
+    answered, unanswered = worker(), worker()
+    for member in (answered, unanswered):
         member.join(0.0)
-    heard.receive(Waiting(text="1 of 2 workers registered; missing: worker 0"), 0.0)
+    answered.receive(Waiting(text="1 of 2 workers registered; missing: worker 0"), 0.0)
     for now in range(1, 7):
-        heard.tick(float(now))
-        unheard.tick(float(now))
-    assert isinstance(error_of(heard), PeerLostError)
-    assert unheard.state is MemberState.JOINING
+        answered.tick(float(now))
+        unanswered.tick(float(now))
+    assert isinstance(error_of(answered), PeerLostError)
+    assert unanswered.state is MemberState.JOINING
 
 
 REMOVED = Failed(

@@ -62,7 +62,7 @@ one = AtExit(lambda failed: print("failed" if failed else "well", flush=True))
 
 
 @pytest.mark.parametrize(
-    ("end", "told"),
+    ("end", "printed"),
     [
         ("", ["well"]),
         ("raise ValueError", ["failed"]),
@@ -71,6 +71,6 @@ one = AtExit(lambda failed: print("failed" if failed else "well", flush=True))
     ],
     ids=["end", "exception", "cancelled", "fork"],
 )
-def test_the_end_of_the_process(end: str, told: list[str]) -> None:
+def test_the_end_of_the_process(end: str, printed: list[str]) -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT + end], capture_output=True, text=True, timeout=60, check=False)
-    assert done.stdout.split() == told, done.stderr
+    assert done.stdout.split() == printed, done.stderr

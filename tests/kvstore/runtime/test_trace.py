@@ -64,6 +64,6 @@ def test_a_trace_keeps_steps_until_it_is_written(tmp_path: Path) -> None:
     assert (tmp_path / "job.json").read_text() == written and '"server 2"' in written
 
 
-def test_a_file_that_cannot_be_written_is_told_at_once(tmp_path: Path) -> None:
+def test_a_file_that_cannot_be_written_is_reported_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"KVSTORE_TRACE: cannot write .*: No such file or directory"):
         Trace(str(tmp_path / "missing" / "job.json"))

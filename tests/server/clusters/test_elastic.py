@@ -33,12 +33,12 @@ def sums(cluster: Any, pulls: list[tuple[Any, Any]], limit: float = 5.0) -> list
     return [set(value.tolist()) for _, value in pulls]
 
 
-def join(cluster: Any, lost: Any, name: str = "newcomer") -> Any:
+def join(cluster: Any, lost: Any, name: str = "joiner") -> Any:
     """A process that takes the place of a lost worker."""
-    newcomer = cluster.newcomer(name, lost.rank)
-    cluster.run_until(lambda: cluster.session(name) is not None, 5.0, "the newcomer's start")
+    joiner = cluster.newcomer(name, lost.rank)
+    cluster.run_until(lambda: cluster.session(name) is not None, 5.0, "the joiner's start")
     assert cluster.simulator.machine(name).member.rank == lost.rank
-    return newcomer
+    return joiner
 
 
 @pytest.fixture
@@ -72,72 +72,72 @@ def test_worker_that_leaves_early_does_not_hold_up_the_others(cluster: Any) -> N
 
 
 @pytest.mark.parametrize("dead", [0, 1, 2])
-def test_newcomer_takes_the_lost_rank_and_counts_from_the_next_round(cluster: Any, dead: int) -> None:
+def test_joiner_takes_the_lost_rank_and_counts_from_the_next_round(cluster: Any, dead: int) -> None:
     lost = cluster.workers[dead]
     others = [worker for worker in cluster.workers if worker is not lost]
     sums(cluster, push_and_pull(cluster.workers))
     cluster.simulator.kill(lost.name)
     for _ in range(3):
         sums(cluster, push_and_pull(others), DEATH)
-    newcomer = join(cluster, lost)
+    joiner = join(cluster, lost)
     assert sums(cluster, push_and_pull(others)) == [{7.0 - 2**dead}] * 2, "nobody waits before it says so"
-    newcomer.enter("w", lost)
-    assert newcomer.keys["w"].round == 5
+    joiner.enter("w", lost)
+    assert joiner.keys["w"].round == 5
     pulls = push_and_pull(others)
     cluster.simulator.run(1.0)
-    assert not any(operation.done for operation, _ in pulls), "the round waits for the newcomer"
-    assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{7.0}] * 3
+    assert not any(operation.done for operation, _ in pulls), "the round waits for the joiner"
+    assert sums(cluster, [*pulls, *push_and_pull([joiner])]) == [{7.0}] * 3
 
 
-def test_newcomer_counts_on_a_server_that_gets_its_first_chunk_later(make_cluster: MakeCluster) -> None:
-    """That server had not heard of the entry, and summed without the newcomer."""
+def test_joiner_counts_on_a_server_that_gets_its_first_chunk_later(make_cluster: MakeCluster) -> None:
+    """That server did not know of the entry, and summed without the joiner."""
     cluster = make_cluster(workers=2, servers=2, min_workers=1)
     cluster.init("w", np.zeros(1, np.float32))
     first, lost = cluster.workers
     cluster.simulator.kill(lost.name)
     cluster.simulator.run(DEATH)
-    newcomer = cluster.workers[1] = join(cluster, lost)
-    newcomer.enter("w", lost)
+    joiner = cluster.workers[1] = join(cluster, lost)
+    joiner.enter("w", lost)
     cluster.init("w", np.zeros(ELEMENTS, np.float32), epoch=2)
     pulls = push_and_pull([first])
     cluster.simulator.run(1.0)
-    assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{3.0}] * 2
+    assert sums(cluster, [*pulls, *push_and_pull([joiner])]) == [{3.0}] * 2
 
 
-def test_newcomer_broadcasts_after_rank_0_died_between_values_and_definition(make_cluster: MakeCluster) -> None:
+def test_joiner_broadcasts_after_rank_0_died_between_values_and_definition(make_cluster: MakeCluster) -> None:
     """Servers took its values for a repeat, acknowledged them, and kept the old ones."""
     cluster = make_cluster(workers=2, servers=2, min_workers=1)
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
     lost = cluster.workers[0]
-    for _ in range(10):  # its messages get higher numbers than the newcomer's
+    for _ in range(10):  # its messages get higher numbers than the joiner's
         sums(cluster, push_and_pull(cluster.workers))
     lost.keys["w"].epoch = 2
     cluster.wait([lost.submit("value", list(assignments([(lost.keys["w"], np.ones(ELEMENTS, np.float32))], 1024)))])
     cluster.simulator.kill(lost.name)
     cluster.simulator.run(DEATH)
-    newcomer = cluster.workers[0] = join(cluster, lost)
-    newcomer.enter("w", lost)
+    joiner = cluster.workers[0] = join(cluster, lost)
+    joiner.enter("w", lost)
     cluster.init("w", np.full(ELEMENTS, 7, np.float32), epoch=2)
     assert [set(value) for value in cluster.pull_all("w")] == [{7.0}] * 2
 
 
-def test_newcomer_enters_at_one_round_on_all_servers(cluster: Any) -> None:
+def test_joiner_enters_at_one_round_on_all_servers(cluster: Any) -> None:
     """Also if one of them has more of the others' pushes than the other has."""
     first, lost, third = cluster.workers
     cluster.simulator.kill(lost.name)
     sums(cluster, push_and_pull([first, third]), DEATH)
-    newcomer = join(cluster, lost)
+    joiner = join(cluster, lost)
     cluster.simulator.stop("server-1")
     pulls = push_and_pull([first, third])
     cluster.simulator.run(0.5)
     cluster.simulator.resume("server-1")
-    newcomer.enter("w", lost)
-    assert newcomer.keys["w"].round == 2
+    joiner.enter("w", lost)
+    assert joiner.keys["w"].round == 2
     assert sums(cluster, pulls) == [{5.0}] * 2
-    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+    assert sums(cluster, push_and_pull([first, joiner, third])) == [{7.0}] * 3
 
 
-def test_too_few_workers_wait_for_a_newcomer(make_cluster: MakeCluster) -> None:
+def test_too_few_workers_wait_for_a_joiner(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=2, servers=2, min_workers=2)
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
     first, lost = cluster.workers
@@ -145,9 +145,9 @@ def test_too_few_workers_wait_for_a_newcomer(make_cluster: MakeCluster) -> None:
     pulls = push_and_pull([first])
     cluster.simulator.run(3 * DEATH)
     assert not pulls[0][0].done
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
-    assert sums(cluster, [*pulls, *push_and_pull([newcomer])]) == [{3.0}] * 2
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
+    assert sums(cluster, [*pulls, *push_and_pull([joiner])]) == [{3.0}] * 2
 
 
 def test_spare_worker_waits_until_a_place_is_free(cluster: Any) -> None:
@@ -165,13 +165,13 @@ def test_worker_taken_for_lost_is_shut_out_once_another_has_its_place(cluster: A
     first, lost, third = cluster.workers
     cluster.simulator.stop(lost.name)
     sums(cluster, push_and_pull([first, third]), DEATH + Faults().silence)
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
     cluster.simulator.resume(lost.name)
     late = push_and_pull([lost])[0][0]
     cluster.run_until(lambda: late.done, DEATH, "the refusal")
     assert isinstance(late.error, PeerLostError)
-    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+    assert sums(cluster, push_and_pull([first, joiner, third])) == [{7.0}] * 3
 
 
 def test_a_place_may_be_taken_again_and_again(cluster: Any) -> None:
@@ -179,21 +179,21 @@ def test_a_place_may_be_taken_again_and_again(cluster: Any) -> None:
     for name in ("second process", "third process", "fourth process"):
         cluster.simulator.kill(lost.name)
         sums(cluster, push_and_pull([first, third]), DEATH)
-        newcomer = join(cluster, lost, name)
-        newcomer.enter("w", lost)
-        assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
-        lost = newcomer
+        joiner = join(cluster, lost, name)
+        joiner.enter("w", lost)
+        assert sums(cluster, push_and_pull([first, joiner, third])) == [{7.0}] * 3
+        lost = joiner
 
 
-def test_servers_wait_for_newcomers_when_all_workers_died(cluster: Any) -> None:
+def test_servers_wait_for_joiners_when_all_workers_died(cluster: Any) -> None:
     sums(cluster, push_and_pull(cluster.workers))
     for worker in cluster.workers:
         cluster.simulator.kill(worker.name)
     cluster.simulator.run(2 * DEATH)
-    newcomer = join(cluster, cluster.workers[0])
-    newcomer.enter("w", cluster.workers[0])
-    assert sums(cluster, push_and_pull([newcomer])) == [{1.0}]
-    newcomer.leave()
+    joiner = join(cluster, cluster.workers[0])
+    joiner.enter("w", cluster.workers[0])
+    assert sums(cluster, push_and_pull([joiner])) == [{1.0}]
+    joiner.leave()
     cluster.run_until(lambda: not cluster.simulator.is_alive("scheduler"), 10.0, "the end")
 
 
@@ -204,11 +204,11 @@ def test_rounds_that_all_workers_owed_when_they_died_are_passed_over(cluster: An
     for worker in cluster.workers:
         cluster.simulator.kill(worker.name)
     cluster.simulator.run(2 * DEATH)
-    newcomers = [join(cluster, lost, f"newcomer-{lost.rank}") for lost in cluster.workers]
-    for newcomer, lost in zip(newcomers, cluster.workers, strict=True):
-        newcomer.enter("v", lost, after=1)
-    assert sums(cluster, [newcomer.pull("v") for newcomer in newcomers]) == [{3.0}] * 3
-    assert sums(cluster, push_and_pull(newcomers, "v")) == [{7.0}] * 3
+    joiners = [join(cluster, lost, f"joiner-{lost.rank}") for lost in cluster.workers]
+    for joiner, lost in zip(joiners, cluster.workers, strict=True):
+        joiner.enter("v", lost, after=1)
+    assert sums(cluster, [joiner.pull("v") for joiner in joiners]) == [{3.0}] * 3
+    assert sums(cluster, push_and_pull(joiners, "v")) == [{7.0}] * 3
 
 
 def test_rank_0s_successor_need_not_end_its_rounds_to_set_the_optimizer(cluster: Any) -> None:
@@ -217,8 +217,8 @@ def test_rank_0s_successor_need_not_end_its_rounds_to_set_the_optimizer(cluster:
     for worker in cluster.workers:  # rank 0 first, so that its round stays open
         cluster.simulator.kill(worker.name)
         cluster.simulator.run(DEATH)
-    newcomer = join(cluster, cluster.workers[0])
-    cluster.wait([newcomer.set_optimizer("test")], 1.0)
+    joiner = join(cluster, cluster.workers[0])
+    cluster.wait([joiner.set_optimizer("test")], 1.0)
 
 
 @pytest.mark.parametrize("pushed", [False, True])
@@ -234,12 +234,12 @@ def test_job_that_lost_rank_0_before_its_first_push_restarts(make_cluster: MakeC
     assert (scheduler.finished, bool(scheduler.restart_reason)) == (not pushed, not pushed)
 
 
-@pytest.mark.parametrize("told", [False, True])
-def test_job_waits_for_the_successor_that_a_launcher_starts(cluster: Any, told: bool) -> None:
-    """Though all others have left in good order. `told`: the lost worker had told of its failure itself."""
+@pytest.mark.parametrize("reported", [False, True])
+def test_job_waits_for_the_successor_that_a_launcher_starts(cluster: Any, reported: bool) -> None:
+    """Though all others have left in good order. `reported`: the lost worker had reported its failure itself."""
     first, lost, third = cluster.workers
     sums(cluster, push_and_pull(cluster.workers))
-    if told:
+    if reported:
         cluster.simulator.call(lost.name, lambda machine: machine.member.abort())
         cluster.simulator.run(0.5)
     cluster.simulator.kill(lost.name)
@@ -248,25 +248,25 @@ def test_job_waits_for_the_successor_that_a_launcher_starts(cluster: Any, told: 
     first.leave()
     third.leave()
     cluster.simulator.run(3 * LINGER)
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
-    assert sums(cluster, push_and_pull([newcomer])) == [{2.0}]
-    newcomer.leave()
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
+    assert sums(cluster, push_and_pull([joiner])) == [{2.0}]
+    joiner.leave()
     cluster.run_until(lambda: not cluster.simulator.is_alive("scheduler"), 10.0, "the end")
 
 
-def test_a_key_that_is_never_pushed_can_be_pulled_by_a_newcomer(cluster: Any) -> None:
+def test_a_key_that_is_never_pushed_can_be_pulled_by_a_joiner(cluster: Any) -> None:
     first, lost, third = cluster.workers
     cluster.init("statistics", np.full(ELEMENTS, 3.0, np.float32))
     cluster.simulator.kill(lost.name)
     sums(cluster, push_and_pull([first, third]), DEATH)
-    newcomer = join(cluster, lost)
+    joiner = join(cluster, lost)
     for key in ("w", "statistics"):
-        newcomer.enter(key, lost)
-    assert sums(cluster, [newcomer.pull("statistics")]) == [{3.0}]
+        joiner.enter(key, lost)
+    assert sums(cluster, [joiner.pull("statistics")]) == [{3.0}]
 
 
-def test_newcomer_of_an_asynchronous_store(make_cluster: MakeCluster) -> None:
+def test_joiner_of_an_asynchronous_store(make_cluster: MakeCluster) -> None:
     """Its pushes have numbers of their own; the others' go on meanwhile."""
     cluster = make_cluster(workers=2, servers=2, min_workers=1, sync=False)
     cluster.set_optimizer("test")
@@ -277,12 +277,12 @@ def test_newcomer_of_an_asynchronous_store(make_cluster: MakeCluster) -> None:
     cluster.simulator.kill(lost.name)
     cluster.simulator.run(DEATH)
     sums(cluster, push_and_pull([first]))
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
-    assert sums(cluster, push_and_pull([newcomer])) == [{3 * 3.0 + 1.0 + 2.0}]
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
+    assert sums(cluster, push_and_pull([joiner])) == [{3 * 3.0 + 1.0 + 2.0}]
 
 
-def test_newcomer_receives_compressed_values(make_cluster: MakeCluster) -> None:
+def test_joiner_receives_compressed_values(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(workers=2, servers=1, min_workers=1)
     cluster.set_optimizer("sgd", learning_rate=1.0)
     cluster.init("w", np.zeros(ELEMENTS, np.float32))
@@ -291,10 +291,10 @@ def test_newcomer_receives_compressed_values(make_cluster: MakeCluster) -> None:
     sums(cluster, push_and_pull(cluster.workers))
     cluster.simulator.kill(lost.name)
     sums(cluster, push_and_pull([first]), DEATH)
-    newcomer = join(cluster, lost)
-    newcomer.policy = first.policy
-    newcomer.enter("w", lost)
-    pulls = push_and_pull([first, newcomer])
+    joiner = join(cluster, lost)
+    joiner.policy = first.policy
+    joiner.enter("w", lost)
+    pulls = push_and_pull([first, joiner])
     assert sums(cluster, pulls)[0] == sums(cluster, pulls)[1]
     assert pulls[0][1].mean() == pytest.approx(-(3.0 + 1.0 + 3.0), rel=0.05)
 
@@ -312,10 +312,10 @@ def test_a_replaced_worker_that_wakes_up_and_fails_does_not_take_its_successor_a
     *others, lost = cluster.workers
     cluster.simulator.stop(lost.name)
     sums(cluster, push_and_pull(others), 2 * DEATH)
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
     cluster.simulator.resume(lost.name)
     cluster.simulator.run(1.0)
     cluster.simulator.call(lost.name, lambda machine: machine.member.abort())
     cluster.simulator.run(1.0)
-    assert sums(cluster, push_and_pull([*others, newcomer])) == [{7.0}] * 3
+    assert sums(cluster, push_and_pull([*others, joiner])) == [{7.0}] * 3

@@ -91,7 +91,7 @@ def harm(cluster: Any, kind: str, worker: Any, chance: random.Random) -> None:
 
 @pytest.mark.parametrize("seed", range(2000 if FULL else 20))
 def test_every_push_counts_once_through_random_faults(make_cluster: MakeCluster, seed: int) -> None:
-    """Each round has one or two faults, and newcomers replace the lost. The weights add up all that was applied."""
+    """Each round has one or two faults, and joiners replace the lost. The weights add up all that was applied."""
     chance = random.Random(seed)
     rough = Faults(delay=(0.0002, 0.05), disconnect=0.005, duplicate=0.05)
     cluster = make_cluster(

@@ -112,7 +112,7 @@ def test_wait_below_the_minimum_has_a_deadline_that_names_its_setting(make_clust
         sums(cluster, push_and_pull(cluster.workers[:1]), 102.0)
 
 
-def test_job_outlasts_all_its_workers(make_cluster):
+def test_job_survives_all_its_workers(make_cluster):
     cluster = elastic(make_cluster, join_timeout=300.0)
     for worker in cluster.workers:
         vacate(cluster, worker)

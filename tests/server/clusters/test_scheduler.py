@@ -28,7 +28,7 @@ def restart(cluster: Any) -> Any:
 
 
 def back(cluster: Any, scheduler: Any, workers: int = 3) -> None:
-    """Wait until servers and workers have told it who they are."""
+    """Wait until servers and workers have registered with it."""
     nodes = [*cluster.servers, *(worker.name for worker in cluster.workers)]
     members = [cluster.simulator.machine(name).member for name in nodes if cluster.simulator.is_alive(name)]
     cluster.run_until(
@@ -75,17 +75,17 @@ def test_workers_are_lost_and_replaced_under_the_new_scheduler(cluster: Any) -> 
     cluster.simulator.kill(second.name)
     scheduler = restart(cluster)
     assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it did not come back"
-    newcomer = join(cluster, second)
-    newcomer.enter("w", second)
-    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+    joiner = join(cluster, second)
+    joiner.enter("w", second)
+    assert sums(cluster, push_and_pull([first, joiner, third])) == [{7.0}] * 3
     restart(cluster)
     cluster.simulator.run(DEATH)
-    cluster.simulator.kill(newcomer.name)
-    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it knows the newcomer's incarnation"
+    cluster.simulator.kill(joiner.name)
+    assert sums(cluster, push_and_pull([first, third]), 2 * DEATH) == [{5.0}] * 2, "it knows the joiner's incarnation"
     assert scheduler is not cluster.simulator.machine(SCHEDULER)
 
 
-def test_the_new_scheduler_hears_what_the_launcher_saw_meanwhile(cluster: Any) -> None:
+def test_the_new_scheduler_learns_what_the_launcher_saw_meanwhile(cluster: Any) -> None:
     first, lost, third = cluster.workers
     for name in (SCHEDULER, lost.name):
         cluster.simulator.kill(name)
@@ -99,11 +99,11 @@ def test_who_was_replaced_is_shut_out_by_the_new_scheduler(cluster: Any) -> None
     first, lost, third = cluster.workers
     cluster.simulator.stop(lost.name)
     sums(cluster, push_and_pull([first, third]), DEATH + Faults().silence)
-    newcomer = join(cluster, lost)
-    newcomer.enter("w", lost)
+    joiner = join(cluster, lost)
+    joiner.enter("w", lost)
     scheduler = restart(cluster)
     cluster.run_until(
-        lambda: newcomer.name in {slot.node.partition("#")[0] for slot in scheduler.table.active()},
+        lambda: joiner.name in {slot.node.partition("#")[0] for slot in scheduler.table.active()},
         DEATH,
         "their return",
     )
@@ -146,13 +146,13 @@ def test_who_comes_for_a_lost_worker_before_anybody_has_come_back(cluster: Any) 
     for name in (*cluster.servers, first.name, third.name):
         cluster.simulator.cut(name, SCHEDULER)
     restart(cluster)
-    newcomer = cluster.newcomer("newcomer", second.rank)
+    joiner = cluster.newcomer("joiner", second.rank)
     cluster.simulator.run(2.0)
     for name in (*cluster.servers, first.name, third.name):
         cluster.simulator.heal(name, SCHEDULER)
-    cluster.run_until(lambda: cluster.session("newcomer") is not None, 3 * DEATH, "the newcomer's start")
-    newcomer.enter("w", second)
-    assert sums(cluster, push_and_pull([first, newcomer, third])) == [{7.0}] * 3
+    cluster.run_until(lambda: cluster.session("joiner") is not None, 3 * DEATH, "the joiner's start")
+    joiner.enter("w", second)
+    assert sums(cluster, push_and_pull([first, joiner, third])) == [{7.0}] * 3
 
 
 def test_successor_that_is_lost_together_with_the_scheduler_is_replaced_too(cluster: Any) -> None:
@@ -184,7 +184,7 @@ def test_the_new_scheduler_learns_whether_rank_0_can_be_replaced(cluster: Any, p
 
 
 @pytest.mark.parametrize("heals", [True, False])
-def test_a_scheduler_that_hears_nobody_blames_its_own_link_for_a_while(cluster: Any, heals: bool) -> None:
+def test_a_scheduler_without_heartbeats_blames_its_own_link_for_a_while(cluster: Any, heals: bool) -> None:
     simulator, scheduler = cluster.simulator, cluster.simulator.machine(SCHEDULER)
     sums(cluster, push_and_pull(cluster.workers))
     for number, name in enumerate([*cluster.servers, *(worker.name for worker in cluster.workers)]):
@@ -205,9 +205,9 @@ def test_a_worker_that_returns_too_late_to_another_scheduler_can_be_replaced(clu
     sums(cluster, push_and_pull(others), 3 * DEATH)
     cluster.simulator.resume(late.name)
     cluster.run_until(lambda: cluster.simulator.machine(late.name).member.state is MemberState.FAILED, DEATH)
-    newcomer = join(cluster, late)
-    newcomer.enter("w", late)
-    assert sums(cluster, push_and_pull([*others, newcomer])) == [{7.0}] * 3
+    joiner = join(cluster, late)
+    joiner.enter("w", late)
+    assert sums(cluster, push_and_pull([*others, joiner])) == [{7.0}] * 3
 
 
 def test_a_worker_of_another_job_cannot_take_a_rank_that_is_kept_open(cluster: Any) -> None:

@@ -93,7 +93,7 @@ def test_rounds_begin_when_all_have_the_same_model() -> None:
     assert (round_0.peer.rank, round_2.peer.rank) == (2, 0)
 
 
-def test_newcomer_gets_a_new_rank_and_a_source_that_has_the_model() -> None:
+def test_joiner_gets_a_new_rank_and_a_source_that_has_the_model() -> None:
     job = Driver(2)
     job.begin()
     job.send("n1", Leave(sequence=1))
@@ -105,7 +105,7 @@ def test_newcomer_gets_a_new_rank_and_a_source_that_has_the_model() -> None:
     assert [task.round for task in tasks] == [1, 1, 1]
 
 
-def test_sources_of_newcomers_take_turns() -> None:
+def test_sources_of_joiners_take_turns() -> None:
     job = Driver(3)
     job.begin()
     for rank in range(3, 9):
@@ -133,7 +133,7 @@ def test_worker_of_another_release_is_refused_alone() -> None:
     assert job.task(0).rank == 0
 
 
-def test_newcomer_with_other_settings_is_refused_alone() -> None:
+def test_joiner_with_other_settings_is_refused_alone() -> None:
     job = Driver(2)
     job.begin()
     job.enter(2, settings=settings(t_thres=7))
@@ -222,7 +222,7 @@ def test_silent_worker_misses_rounds_until_it_tells() -> None:
     assert [message.round for message in job.rounds(2)] == [6]
 
 
-def test_round_is_told_again_to_who_does_not_answer() -> None:
+def test_round_is_sent_again_to_who_does_not_answer() -> None:
     job = Driver(2)
     job.begin()
     (first,) = job.rounds(0)
@@ -309,7 +309,7 @@ def test_death_needs_silence_and_a_broken_connection() -> None:
     assert job.coordinator.table.gone() == []
 
 
-def test_partner_of_a_lost_worker_hears_at_once_and_others_at_their_next_beat() -> None:
+def test_partner_of_a_lost_worker_learns_at_once_and_others_at_their_next_beat() -> None:
     job = Driver(4)
     job.begin()
     assert job.coordinator.training is not None
@@ -372,7 +372,7 @@ def test_barrier_waits_for_all_but_those_who_catch_up() -> None:
     assert job.take("n0", Ack) + job.take("n1", Ack) == [Ack(sequences=[5]), Ack(sequences=[6])]
 
 
-def test_newcomer_joins_the_barrier_of_now() -> None:
+def test_joiner_joins_the_barrier_of_now() -> None:
     """The others have called two barriers before it came."""
     job = Driver(2)
     job.begin()

@@ -56,7 +56,7 @@ def test_mean_is_gathered_when_nobody_trains_any_more() -> None:
     assert gathering.settle(False, 2.0) == [], "once"
 
 
-def test_what_was_lost_is_told_again_until_it_is_answered() -> None:
+def test_what_was_lost_is_sent_again_until_it_is_answered() -> None:
     gathering = Gathering("average", WORKERS)
     called(gathering, 0, 1)
     answers = dict(gathering.settle(False, 1.0))
@@ -164,7 +164,7 @@ def test_who_comes_after_all_have_left_gets_no_other_model() -> None:
     assert "requested it too late" in answer.failure.text
 
 
-def test_half_the_time_counts_anew_for_each_final_model() -> None:
+def test_half_the_time_restarts_for_each_final_model() -> None:
     gathering, result = Gathering("average", WORKERS), Result(1, 1, "d")
     called(gathering, 0)
     gathering.settle(False, 1.0)

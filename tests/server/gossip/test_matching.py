@@ -172,7 +172,7 @@ def test_workers_out_of_reach_mix_among_themselves() -> None:
         assert len(pairing.idle) == 2 and 7 in pairing.idle
 
 
-def test_newcomers_cause_no_reconnect_round_and_do_not_hide_one_that_is_due() -> None:
+def test_joiners_cause_no_reconnect_round_and_do_not_hide_one_that_is_due() -> None:
     matcher = new_matcher(8, t_thres=10)
     for round in range(1, 101):
         if round % 5 == 0:

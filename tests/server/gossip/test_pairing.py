@@ -1,4 +1,4 @@
-"""What the coordinator remembers of links, and when the preferred speed is chosen anew."""
+"""What the coordinator remembers of links, and when the preferred speed is chosen again."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_pairs_use_fast_links_once_they_are_known() -> None:
         assert all({pair, pair[::-1]} & FAST for pair in pairs)
 
 
-def test_threshold_is_chosen_anew_now_and_then() -> None:
+def test_threshold_is_chosen_again_now_and_then() -> None:
     pairings = Pairings(GossipSettings())
     for rank in MEMBERS:
         pairings.join(rank, 0)

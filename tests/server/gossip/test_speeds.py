@@ -91,7 +91,7 @@ def test_nothing_is_kept_of_workers_that_left_or_never_were() -> None:
     for reporter, other in ((0, 1), (1, 0), (0, 99), (-1, 0), (0, 0)):
         book.report(reporter, other, 5, 1)
     book.join(2)
-    assert np.isnan(book.matrix([0, 2], 1)[0, 1]), "a newcomer took over the speeds of a lost worker"
+    assert np.isnan(book.matrix([0, 2], 1)[0, 1]), "a joiner took over the speeds of a lost worker"
     for rank in range(3, 40):
         book.join(rank)
     book.report(39, 0, 3, 1)
@@ -114,7 +114,7 @@ def test_new_workers_measure_all_links_one_at_a_time(count: int) -> None:
     assert all(book.probes(range(count), later) == {} for later in range(round + 1, round + 100))
     book.join(count)
     met = [book.probes(range(count + 1), round)]
-    assert met[0].keys() >= {count} and len(met[0]) == 2, "only the newcomer has links to measure"
+    assert met[0].keys() >= {count} and len(met[0]) == 2, "only the joiner has links to measure"
 
 
 def test_many_workers_measure_some_links_only() -> None:
@@ -131,7 +131,7 @@ def test_many_workers_measure_some_links_only() -> None:
     assert networkx.is_connected(graph)
 
 
-def test_who_has_not_told_yet_is_not_asked_again_at_once() -> None:
+def test_who_has_not_reported_yet_is_not_asked_again_at_once() -> None:
     book = new_book(4)
     first = book.probes(range(4), 1)
     assert len(first) == 4 and book.probes(range(4), 2) == {}
@@ -177,5 +177,5 @@ def test_automatic_threshold_with_little_known() -> None:
     unknown = np.where(np.eye(6, dtype=bool), 0, np.nan)
     assert choose_threshold("auto", unknown) == 0
     unknown[0, 1] = unknown[1, 0] = 3e6
-    assert choose_threshold("auto", unknown) == np.nextafter(3e6, 0), "a newcomer must not spoil it"
+    assert choose_threshold("auto", unknown) == np.nextafter(3e6, 0), "a joiner must not spoil it"
     assert choose_threshold("auto", np.zeros((1, 1))) == choose_threshold("auto", np.zeros((0, 0))) == 0

@@ -78,18 +78,18 @@ def test_outcomes_of_a_round_whose_workers_tell_different_things() -> None:
     job.begin()
     training = job.coordinator.training
     assert training is not None
-    alike, differ, silent, stopped = training.plan.pairs
-    told = [
-        (alike[0], Outcome.DONE, 1.0), (alike[1], Outcome.DONE, 3.0), (differ[0], Outcome.DONE, None),
+    agree, differ, silent, stopped = training.plan.pairs
+    reports = [
+        (agree[0], Outcome.DONE, 1.0), (agree[1], Outcome.DONE, 3.0), (differ[0], Outcome.DONE, None),
         (differ[1], Outcome.FAILED, None), (silent[1], Outcome.DONE, None), (stopped[0], Outcome.IDLE, None),
         (stopped[1], Outcome.FAILED, None), (training.plan.idle[0], Outcome.IDLE, None),
     ]  # fmt: skip
-    for rank, outcome, distance in told:
+    for rank, outcome, distance in reports:
         job.end(rank, 1, outcome, distance=distance)
-        job.end(rank, 1, outcome, distance=9.0)  # told twice
+        job.end(rank, 1, outcome, distance=9.0)  # reported twice
     assert training.waiting == {silent[0]}
     job.now += 61.0
-    job.send(f"n{alike[0]}", Beat())
+    job.send(f"n{agree[0]}", Beat())
     undone = [rank for rank in range(9) if any(message.undo for message in job.rounds(rank))]
     assert undone == sorted([differ[0], silent[1]]), "the peer of one did not tell in time"
     status = training.status()

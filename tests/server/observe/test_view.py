@@ -23,7 +23,7 @@ def test_waiting_for_a_straggler_is_not_communication() -> None:
     assert (even.lost, even.waiting, uneven.lost, uneven.waiting) == pytest.approx((0.1, 0, 0.1, 1 / 3))
 
 
-def test_a_nan_raises_an_alert_that_outlasts_it() -> None:
+def test_a_nan_raises_an_alert_that_persists() -> None:
     job = diverged()
     assert (view_of(history()).alerts, view_of(job).alerts) == ([], ["loss is NaN or infinite on worker 1"])
     job.add(status(worker(1, report(62, 124, logged={"loss": 0.5}, non_finite={"loss": 1}))), 162.0)

@@ -85,7 +85,7 @@ def test_timeout_names_who_has_not_called_and_late_callers_get_the_same() -> Non
     assert text_of(answers[0]) == (
         "barrier 0 did not complete within 11 s: not called yet by worker 0, 2 (of 4) (KVSTORE_TIMEOUT sets the limit)"
     )
-    assert collective.tick(400.0) == []  # nothing is forgotten that somebody has yet to be told
+    assert collective.tick(400.0) == []  # nothing is forgotten that a worker has yet to get
     assert failures(collective.call(barrier(0), 500.0)) == [(0, "OperationTimeoutError")]
     check(collective)
 
@@ -147,7 +147,7 @@ def test_all_gather_gives_every_rank_all_values_and_sends_equal_ones_once() -> N
         assert answer.frames == [b"a", b"b"] and not answer.message.is_late
 
 
-def test_workers_in_different_calls_are_told_at_once() -> None:
+def test_workers_in_different_calls_fail_at_once() -> None:
     collective = Collective(3)
     assert collective.call(gather(0, "2bit", turn=2), 0.0) == []
     assert collective.call(barrier(1, turn=7), 0.0) == []

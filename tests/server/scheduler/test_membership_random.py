@@ -117,7 +117,7 @@ class Cluster:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_random_life(seed: int) -> None:
+def test_random_jobs(seed: int) -> None:
     cluster = Cluster(seed, ROUGH)
     cluster.wait_until_started()
     ranks = {(participant.member.role, participant.member.rank) for participant in cluster.participants.values()}
@@ -183,7 +183,7 @@ def _remove(cluster: Cluster, victim: str, way: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_stopped_process_is_told_that_it_was_removed(seed: int) -> None:
+def test_stopped_process_learns_that_it_was_removed(seed: int) -> None:
     cluster = Cluster(seed, Faults())
     cluster.wait_until_started()
     victim = cluster.random.choice(sorted(cluster.participants))

@@ -141,7 +141,7 @@ def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participan
     assert scheduler.wait(DEADLINE) == 0
 
 
-def test_signal_ends_it_and_everybody_is_told(
+def test_signal_ends_it_and_all_are_notified(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
     scheduler, port = start_scheduler(programs, 1)
@@ -156,7 +156,7 @@ def test_signal_ends_it_and_everybody_is_told(
     assert scheduler.wait(DEADLINE) == 128 + signal.SIGTERM
 
 
-def test_stopped_worker_is_lost_and_told_when_it_wakes(
+def test_stopped_worker_is_lost_and_notified_when_it_wakes(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
     _, port = start_scheduler(programs, 2)

@@ -223,7 +223,7 @@ def test_check_is_bounded_though_name_resolution_hangs(monkeypatch: pytest.Monke
     released.set()
 
 
-def test_check_is_told_the_address_of_a_server() -> None:
+def test_check_is_given_the_address_of_a_server() -> None:
     with process(server_status(rank=2)) as endpoint:
         failure = only_failure(check_job(config(endpoint), 30.0))
     assert "is server 2 of job 'job-1'" in failure.text

@@ -63,7 +63,7 @@ class Harness:
 def _lines(action: Action) -> list[tuple[str, str]]:
     """('server-0', 'push a#0@1'): key, chunk, round."""
     if isinstance(action, Reconnect):
-        return [(action.to, "anew")]
+        return [(action.to, "reconnect")]
     assert isinstance(action, Send)
     match action.message:
         case PushMessage(entries=entries):

@@ -83,7 +83,7 @@ def test_larger_priority_first_else_first_come() -> None:
     assert harness.pump() == [["a"], ["c"]]
 
 
-def test_credit_bounds_pushed_bytes_under_way() -> None:
+def test_credit_bounds_pushed_bytes_in_flight() -> None:
     harness = Harness()
     for key in "abcd":
         harness.push(key, 1000)

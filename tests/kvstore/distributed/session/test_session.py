@@ -164,12 +164,12 @@ def test_larger_priority_is_sent_first() -> None:
 def test_pushes_never_exceed_their_credit() -> None:
     harness = Harness()
     sent = harness.submit("many", *[push("a", 1, 700, chunk=chunk) for chunk in range(10)])
-    sequence, under_way, total = 0, len(sent), len(sent)
-    while under_way:
-        assert under_way * 700 <= 2048
+    sequence, in_flight, total = 0, len(sent), len(sent)
+    while in_flight:
+        assert in_flight * 700 <= 2048
         sequence += 1
         new = harness.receive("server-0", Ack(sequences=[sequence]))
-        total, under_way = total + len(new), under_way + len(new) - 1
+        total, in_flight = total + len(new), in_flight + len(new) - 1
     assert total == 10
     assert harness.error("many") is None
 
@@ -189,8 +189,8 @@ def test_request_is_repeated_on_a_new_connection_with_its_number_and_the_seconds
     barrier = Barrier(sequence=0, rank=1, turn=1, timeout=UNTIL_DEADLINE)
     assert harness.submit("barrier", Request(SCHEDULER, barrier)) == [(SCHEDULER, "Barrier")]
     assert not [second for second in range(1, 40) if harness.tick(float(second))], "an answer may take its time"
-    assert harness.unreachable("server-0") == [("server-0", "anew")]
-    assert harness.unreachable(SCHEDULER) == [(SCHEDULER, "anew"), (SCHEDULER, "Barrier")]
+    assert harness.unreachable("server-0") == [("server-0", "reconnect")]
+    assert harness.unreachable(SCHEDULER) == [(SCHEDULER, "reconnect"), (SCHEDULER, "Barrier")]
     first, again = harness.messages
     assert isinstance(first, Barrier) and isinstance(again, Barrier)
     assert first.sequence == again.sequence == 1
@@ -200,7 +200,7 @@ def test_request_is_repeated_on_a_new_connection_with_its_number_and_the_seconds
     assert harness.tick(59.0) == []
 
 
-def test_request_hears_its_answer_once() -> None:
+def test_request_gets_its_answer_once() -> None:
     harness = Harness()
     request = Request("server-1", ReadState(sequence=0, rank=1, key="a", chunk=0))
     harness.submit("state", request)
@@ -322,17 +322,17 @@ def test_what_is_unanswered_goes_again_when_its_connection_was_lost_and_only_the
     harness.receive("server-0", Ack(sequences=[1]))
     assert not any(harness.tick(second) for second in range(1, 59))
     assert harness.unreachable("server-0") == [
-        ("server-0", "anew"),
+        ("server-0", "reconnect"),
         ("server-0", "push c#0@1"),
         ("server-0", "pull a#0@1"),
     ]
-    assert harness.unreachable("server-1") == [("server-1", "anew"), ("server-1", "push b#0@1")]
+    assert harness.unreachable("server-1") == [("server-1", "reconnect"), ("server-1", "push b#0@1")]
 
 
 def test_a_peer_that_breaks_every_connection_does_not_get_all_the_time() -> None:
     harness = Harness()
     harness.submit("push", push("a", 1))
-    again = [("server-0", "anew"), ("server-0", "push a#0@1")]
+    again = [("server-0", "reconnect"), ("server-0", "push a#0@1")]
     assert harness.unreachable("server-0") == again
     assert harness.unreachable("server-0") == harness.unreachable("server-0") == []
     assert harness.tick(PAUSE) == again
@@ -346,13 +346,13 @@ def test_a_server_asks_for_what_came_too_early() -> None:
     assert harness.receive("server-0", Again(sequence=7)) == []
 
 
-def test_a_caller_that_gives_up_hears_of_it_at_once() -> None:
+def test_a_caller_that_gives_up_learns_of_it_at_once() -> None:
     harness = Harness()
     harness.submit("push", push("b", 1), more=5)
-    operation, told = harness.operations["push"], list[KVStoreError | None]()
-    operation.failed = told.append
+    operation, errors = harness.operations["push"], list[KVStoreError | None]()
+    operation.failed = errors.append
     harness.session.fail(operation, LOST)
-    assert told == [LOST]
+    assert errors == [LOST]
     harness.receive("server-0", Ack(sequences=[1]))
     assert harness.released == [8], "it was delivered all the same"
 

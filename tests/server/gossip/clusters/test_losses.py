@@ -32,7 +32,7 @@ class Spread:
 
 
 def settled_mean(cluster: GossipCluster) -> NDArray:
-    """The mean of all models once everybody has told, and what is due to be taken back was taken back."""
+    """The mean of all models once all have reported, and what is due to be taken back was taken back."""
     cluster.simulator.run(10.0)
     workers = cluster.simulator.machine(SCHEDULER).workers
     for trainer in cluster.live:
@@ -55,7 +55,7 @@ def test_no_round_changes_the_mean_of_all_models(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_whoever_misses_the_last_round_hears_of_the_end(seed: int) -> None:
+def test_whoever_misses_the_last_round_learns_of_the_end(seed: int) -> None:
     cluster = GossipCluster(4, seed, Faults(disconnect=0.04), settings={"rounds": 10})
     cluster.train(10, limit=50.0)
     assert [trainer.errors for trainer in cluster.trainers] == [[]] * 4
@@ -83,7 +83,7 @@ def test_one_sided_exchanges_are_taken_back() -> None:
 
 
 def test_a_killed_worker_costs_two_deadlines_at_most() -> None:
-    """One of eight dies in mid-round; the others go on, and a newcomer gets a model of now."""
+    """One of eight dies in mid-round; the others go on, and a joiner gets a model of now."""
     cluster = GossipCluster(8, 2, step=Spread(), compute=(0.1, 0.2))
     cluster.train(10)
     simulator, victim = cluster.simulator, cluster.trainers[3]
@@ -97,7 +97,7 @@ def test_a_killed_worker_costs_two_deadlines_at_most() -> None:
     cluster.run_until(lambda: min(trainer.round for trainer in cluster.live) >= round + 2, 60.0, "two more rounds")
     assert simulator.now - killed <= 2 * (timeout + cluster.config.heartbeat)
     joiner = cluster.join()
-    cluster.run_until(lambda: len(joiner.history) >= 3, 30.0, "the newcomer's rounds")
+    cluster.run_until(lambda: len(joiner.history) >= 3, 30.0, "the joiner's rounds")
     assert joiner.machine.rank == 8
     assert joiner.history[0] > round
     others = cluster.flat()[:-1]
@@ -140,7 +140,7 @@ def test_workers_that_cannot_reach_each_other_meet_others() -> None:
 
 
 def test_bytes_on_the_wire_between_workers() -> None:
-    """Per worker and round at most 2 (4 selected + 200): no positions travel."""
+    """Per worker and round at most 2 (4 selected + 200): no positions are sent."""
     cluster = GossipCluster(4, 3, settings={"c": 10}, make=lambda rank: {"w": np.zeros(20_000, np.float32)})
     bytes_of: defaultdict[tuple[str, int], int] = defaultdict(int)
     selected = {round: masks(0, round, [20_000], 10)[0].size for round in range(1, 30)}
