@@ -24,7 +24,7 @@ call `tick`, and act on `take_events`.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import TypeAlias
@@ -84,13 +84,6 @@ def silence_limit(config: Config) -> float:
     """
     is_remote = config.remote_workers > 0 or config.gateway
     return config.dead_after + (3 * config.heartbeat + RECONNECTING if is_remote else 0.0)
-
-
-def others_may_come(gone: Collection[Gone]) -> bool:
-    """Whether a job with no workers left should wait: a replacement is on its way, or `gone` has only lost workers."""
-    return any(process.replaced for process in gone) or all(
-        process.lost and process.role is Role.WORKER for process in gone
-    )
 
 
 @dataclass(eq=False)
@@ -161,10 +154,6 @@ class Member:
     def joined(self) -> bool:
         """Whether this process is or was part of the job."""
         return self.rank is not None
-
-    @property
-    def gone(self) -> dict[tuple[Role, int], Gone]:
-        return {(gone.role, gone.rank): gone for gone in self.roster.gone()}
 
     @property
     def silence_text(self) -> str:
