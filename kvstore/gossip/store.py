@@ -61,6 +61,7 @@ INSTEAD = {
     "borrow_pulled_copy": TRAIN, "mark_averaged": TRAIN, "sync_initial_values": TRAIN,
     "set_value": "every worker has its own model: modify it locally, and pushpull propagates the change",
     "on_change": "workers do not track membership: the coordinator pairs those that are available",
+    "group_at_round": "workers are at different rounds: use barrier or final_model to synchronize them",
     "set_learning_rate": "change the learning rate of your local optimizer; base any schedule on the round number",
     "set_gradient_compression": AMOUNT, "clear_gradient_compression": AMOUNT,
     "save": KEEP, "load": KEEP, "save_optimizer_states": STATES, "load_optimizer_states": STATES,
