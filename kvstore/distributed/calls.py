@@ -233,11 +233,11 @@ class Calls:
             try:
                 return self._budget.wait_for_room(deadline, size, otherwise)
             except OperationTimeoutError:
-                deadline = self._extended_until()
+                deadline = self.extended_until()
                 if deadline <= time.monotonic():
                     raise
 
-    def _extended_until(self) -> float:
+    def extended_until(self) -> float:
         """Return when the timeout ends that began with the latest progress in the job."""
         return self._thread.extended_at + self._config.timeout
 
@@ -289,7 +289,7 @@ class Calls:
             try:
                 return handle.wait(limit)
             except OperationTimeoutError:
-                limit = self._extended_until() + GRACE - time.monotonic()
+                limit = self.extended_until() + GRACE - time.monotonic()
                 if not handle.done() and limit <= 0:
                     text = f"{handle.what} did not complete: the store's thread hangs (KVSTORE_TIMEOUT sets the limit)"
                     raise OperationTimeoutError(text) from None
@@ -321,7 +321,7 @@ class Calls:
         with self._guard:
             waiting = list(self._background)
         for handle in waiting:
-            while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self._extended_until():
+            while not handle.join(self._config.timeout + GRACE) and time.monotonic() < self.extended_until():
                 pass
         for handle in waiting:
             if not handle.done():

@@ -452,7 +452,7 @@ class DistStore(KVStore):
 
     def deadline_of_wait(self, started: float) -> float:
         """Return when a wait for other workers ends, in monotonic seconds. Progress in the job extends it."""
-        return max(started + self.timeout, self._calls._extended_until())
+        return max(started + self.timeout, self._calls.extended_until())
 
     def compression_of(self, key: Key) -> Params | None:
         """Return the codec settings of a key's pushes, or None if the store does not compress."""

@@ -155,7 +155,7 @@ def installed(files_on_host):
     loaded = SimpleNamespace(load=lambda binary: None, get_function=lambda name: partial(kernel, name))
     cupy, cuda = ModuleType("cupy"), ModuleType("cupy.cuda")
     vars(cupy).update(ndarray=ndarray, array=array, asarray=asarray, asnumpy=ndarray.get, cuda=cuda)
-    vars(cupy).update(concatenate=np.concatenate, float32=np.float32)
+    vars(cupy).update(concatenate=np.concatenate, stack=np.stack, float32=np.float32)
     cuda.Device, cuda.function = Device, SimpleNamespace(Module=lambda: loaded)
     cuda.runtime = SimpleNamespace(is_hip=False, deviceSynchronize=lambda: None)
     cuda.nvrtc = SimpleNamespace(

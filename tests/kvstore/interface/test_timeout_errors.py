@@ -30,5 +30,8 @@ def timeout_errors():
 
 def test_every_timeout_error_names_its_setting():
     found = {place: code for place, code in timeout_errors() if not place.startswith(COMPLETED_BY_WAITER)}
-    assert {"server/scheduler/collective.py:tick", "kvstore/launchers/attempt.py:attempt_name"} <= found.keys()
+    assert {
+        "server/scheduler/collective.py:_timeout_error",
+        "kvstore/launchers/attempt.py:attempt_name",
+    } <= found.keys()
     assert [place for place, code in found.items() if not (SETTING.search(code) or REPEATS_ANOTHER.search(code))] == []
