@@ -40,7 +40,7 @@ class Change:
 
 
 class Exclusion:
-    """Selects the tensors that belong to one rank: those given in `exclude`, and those that DDP is told to ignore."""
+    """Selects the tensors that belong to one rank: those given in `exclude`, and those that DDP is set to ignore."""
 
     def __init__(self, exclude: Exclude = None) -> None:
         """Raise ParameterError if `exclude` has an item of another type."""

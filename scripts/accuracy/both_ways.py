@@ -129,7 +129,7 @@ def work(task: Task, method: str, compression: Any, seed: int) -> dict[str, floa
         optimizer: Any
         if method == "local steps":
             optimizer = torch.optim.AdamW(model.parameters(), rate)
-            after_step = LocalSteps(model, LOCAL_EVERY, store, compression).step
+            after_step = LocalSteps(model, LOCAL_EVERY, store, compression, optimizer=optimizer).step
         else:
             parameters = model.parameters()
             inner = (

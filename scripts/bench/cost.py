@@ -89,7 +89,9 @@ def torch_round(way: str, store: Any, arrays: dict[str, Any], folder: str, merge
     model: Any = Model()
     model.weights = torch.nn.ParameterList([torch.from_numpy(array) for array in arrays.values()])
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.01)
-    local = LocalSteps(model, kvstore=store, **outer_settings(merge)) if way == "PyTorch LocalSteps" else None
+    local = None
+    if way == "PyTorch LocalSteps":
+        local = LocalSteps(model, kvstore=store, optimizer=optimizer, **outer_settings(merge))
     if way == "DistributedOptimizer":
         named = model.named_parameters()
         optimizer = DistributedOptimizer(optimizer, named, kvstore=store, compression_params={"type": "auto"})

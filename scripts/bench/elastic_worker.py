@@ -41,7 +41,7 @@ def main(model_name: str, tokens: str, steps: int, sync_every: int, batch: int, 
     report(rank=rank)
     input()
 
-    local = LocalSteps(model, sync_every=sync_every)
+    local = LocalSteps(model, optimizer=optimizer, sync_every=sync_every)
     local.register_state(optimizer, schedule)
     sampler = ElasticSampler(sequences["train"], local, samples_per_step=batch, seed=seed)
     for sequence_batch in DataLoader(sequences["train"], batch_size=batch, sampler=sampler):

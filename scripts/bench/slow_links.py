@@ -117,7 +117,9 @@ def local_steps(model: str, every: int, rounds: int, step_time: float, delay: in
     The first round does not count if there is to be `balance`: workers learn in it how fast the others are.
     """
     weights = OnlyWeights(MODELS[model])
-    inner, local = sgd(weights), LocalSteps(weights, every, delay=delay, balance=balance)
+    inner = sgd(weights)
+    # `inner` rests for most steps, and no weights are loaded, so there is nothing to observe.
+    local = LocalSteps(weights, every, delay=delay, balance=balance, optimizer=())
     wait_for_limits()
     first, start, made = every + delay if balance else 0, time.perf_counter(), 0
     while local.steps < first + rounds * every:

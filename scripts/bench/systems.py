@@ -102,7 +102,9 @@ def servers(model: Any, compression: Mapping[str, Any] | None) -> Training:
 
 def local_steps(model: Any) -> Training:
     """`LocalSteps`: workers train by themselves, and the servers hold the outer optimizer."""
-    return Training(model, sgd(model), after=LocalSteps(model, every=EVERY, kvstore=kvstore.create("dist_sync")).step)
+    inner = sgd(model)
+    local = LocalSteps(model, optimizer=inner, sync_every=EVERY, kvstore=kvstore.create("dist_sync"))
+    return Training(model, inner, after=local.step)
 
 
 @dataclass(frozen=True)

@@ -99,7 +99,7 @@ def work(job: Job, folder: Path) -> None:
         if job.system == "optimizer":
             training = Training(model, DistributedOptimizer(optimizer, model.named_parameters(), "dist_sync", AUTO))
         elif job.system == "local":
-            training = Training(model, optimizer, after=LocalSteps(model, sync_every=1).step)
+            training = Training(model, optimizer, after=LocalSteps(model, optimizer=optimizer, sync_every=1).step)
         else:
             dist.init_process_group("gloo")
             training = Training(wrap_in_ddp(model, job.system, plan.POWERSGD_RANK, skip_warm_up=True), optimizer)

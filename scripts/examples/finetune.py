@@ -57,7 +57,7 @@ def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every:
     model = AutoModelForCausalLM.from_pretrained(name).float().to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     schedule = get_inverse_sqrt_schedule(optimizer, WARMUP)
-    local = LocalSteps(model, kvstore=kv, sync_every=sync_every) if sync_every > 1 else None
+    local = LocalSteps(model, optimizer=optimizer, kvstore=kv, sync_every=sync_every) if sync_every > 1 else None
     if local is None:
         optimizer = DistributedOptimizer(optimizer, model.named_parameters(), kv, {"type": "auto"})
     batches = data[kv.rank :: kv.num_workers].split(batch)

@@ -204,7 +204,7 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
             found.append(ours(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
         found.append(ours(f"servers, {name}", f"{wrapped}, compression_params={params})", *servers(push, pull)))
         for every in (50, 100, 500):
-            code = f"LocalSteps(model, sync_every={every}, compression_params={params})"
+            code = f"LocalSteps(model, optimizer=optimizer, sync_every={every}, compression_params={params})"
             found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
     return found
 

@@ -59,7 +59,7 @@ def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
 
 
 def has_job() -> bool:
-    """Whether a launcher or a process group tells this process how to find the others."""
+    """Whether a launcher or a process group lets this process find the others."""
     return bool(os.environ.get(ENVIRONMENT["root_uri"]) or rank_and_size() or find_adapter(os.environ))
 
 
@@ -285,8 +285,8 @@ def _job_exists(kvstore: Store, processes: int) -> bool:
 
 def _worker_name() -> str | None:
     """Return what identifies the worker that `kvstore-server` started. Its child processes inherit it."""
-    worker, guest = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
-    return f"{worker} {guest} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or guest else None
+    worker, remote = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
+    return f"{worker} {remote} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or remote else None
 
 
 def _join_timeout() -> float:

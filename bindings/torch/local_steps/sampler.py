@@ -34,8 +34,8 @@ class ElasticSampler(Sampler[int]):  # type: ignore[misc]  # torch is not read b
     def __init__(self, dataset: Sized, local: LocalSteps, *, samples_per_step: int, seed: int = 0) -> None:
         """Args:
             dataset: a map-style dataset, the same in all processes. Only its length is used.
-            samples_per_step: how many samples this process trains on for each `local.step()`. It tells them from those
-                that a `DataLoader` has only prefetched.
+            samples_per_step: how many samples this process trains on for each `local.step()`. Any further ones
+                have only been prefetched by a `DataLoader`.
 
         Raises:
             ParameterError: an argument is invalid, or the dataset has fewer than two samples for each replica.

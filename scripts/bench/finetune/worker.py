@@ -47,7 +47,7 @@ class Worker:
             kv, parameters = kvstore.create("dist_sync"), self._model.named_parameters()
             self._optimizer = DistributedOptimizer(self._optimizer, parameters, kv, {"type": "auto"})
         elif self._system == "local":
-            self._after_step = LocalSteps(self._model, sync_every=options["sync_every"]).step
+            self._after_step = LocalSteps(self._model, optimizer=self._optimizer, sync_every=options["sync_every"]).step
         elif self._system not in ALONE:
             dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
             self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)

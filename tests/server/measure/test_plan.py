@@ -199,4 +199,4 @@ def test_a_large_model_is_counted_in_billions_and_a_tiny_share_is_not_zero() -> 
 def test_the_command_ends_with_the_code_to_write() -> None:
     done = CliRunner().invoke(cli, ["plan", "--bandwidth", "10mbit", "--params", "12.5"], catch_exceptions=False)
     assert done.exit_code == 0
-    assert "LocalSteps(model, sync_every=" in done.output
+    assert "LocalSteps(model, optimizer=optimizer, sync_every=" in " ".join(done.output.split())

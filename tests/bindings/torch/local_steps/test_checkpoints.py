@@ -4,8 +4,9 @@ import logging
 import shutil
 import threading
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
+import numpy as np
 import pytest
 
 import kvstore
@@ -240,6 +241,38 @@ def test_files_of_version_1_continue_the_training_that_wrote_them(make_job):
 
     whole, resumed = (make_job(2, 1).parallel(lambda store, r=resume: work(store, r)) for resume in (False, True))
     torch.testing.assert_close(resumed, whole, rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("how", ["load", "resume", "load_checkpoint"])
+def test_files_with_the_notice_keys_of_earlier_releases_and_without_the_facts_load(make_job, tmp_path, caplog, how):
+    from kvstore.checkpoint.layouts import SavedFile, resume_text_of
+
+    def first(store):
+        store.broadcast(["broadcast/notice.0", "broadcast/notice.1"], [np.zeros(8, np.int64)] * 2)
+        run = Run(store, outer_momentum=0.9)
+        run.local.register_state(run.optimizer)
+        run.train(6).local.kvstore.save(tmp_path / "store")
+        store.set_value(f"broadcast/notice.{store.rank}", np.ones(8, np.int64))
+        run.local.save_checkpoint(tmp_path / "own")
+        values = run.train(12).values()
+        run.local.close()
+        return values
+
+    def second(store):
+        run = Run(store, outer_momentum=0.9)
+        run.local.register_state(run.optimizer)
+        if how == "load":
+            store.load(tmp_path / "store")
+        elif how == "load_checkpoint":
+            run.local.load_checkpoint(tmp_path / "own")
+        assert run.local.steps == 6
+        return run.train(12).values()
+
+    with patch.object(kvstore.LocalSteps, "attach"):
+        whole = make_job(2, 1).parallel(first)
+    settings = {"resume": resume_text_of(SavedFile(tmp_path / "store"))} if how == "resume" else {}
+    assert make_job(2, 1, **settings).parallel(second) == whole
+    assert "notice" not in caplog.text.replace(str(tmp_path), "")
 
 
 def test_a_framework_does_not_resume_from_the_stores_checkpoint_unawares(make_job, tmp_path):

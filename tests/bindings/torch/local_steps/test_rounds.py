@@ -106,7 +106,7 @@ def local_job(part: str = "") -> list[float]:
 def test_a_job_goes_on_bit_for_bit_from_its_files(run_job: Any, preloaded: list[str]) -> None:
     options: Any = {"uses": [model, inner_steps], "python": preloaded}
     uninterrupted = run_job(local_job, **options).ok()
-    assert uninterrupted[0] != uninterrupted[1], "a round is under way at the end"
+    assert uninterrupted[0] != uninterrupted[1], "a round is in flight at the end"
     run_job(local_job, **options, args={"part": "first"}).ok()
     assert run_job(local_job, **options, args={"part": "second"}).ok() == uninterrupted
 

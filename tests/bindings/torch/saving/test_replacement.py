@@ -1,4 +1,4 @@
-"""A replacement worker gets the registered state, or is told what it lacks."""
+"""A replacement worker gets the registered state, or a warning that names the missing state."""
 
 from __future__ import annotations
 
