@@ -13,7 +13,6 @@ from kvstore.bindings.torch.sharding import independent_shards
 from kvstore.compat import discovery
 from kvstore.errors import ConfigError
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 _MESH_REMEDY = (
     "Shard it within each machine only: mesh = init_device_mesh('cuda', (machines, devices), "
@@ -69,7 +68,7 @@ class Wrappers:
 def _contained_in(model: object) -> list[Any]:
     if not isinstance(model, nn.Module):
         return []
-    return [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+    return [module for module in model.modules() if isinstance(module, nn.parallel.DistributedDataParallel)]
 
 
 def _reduces_some(ddp: Any, parameters: Parameters) -> bool:
