@@ -263,7 +263,7 @@ class Cluster:
         self.simulator.add(name, machine, listen_as=listen_as, wire=Wire("job"))
         self.simulator.call(name, lambda machine: machine.member.join(self.simulator.now))
 
-    def newcomer(self, name: str, rank: int | None = None) -> Worker:
+    def add_joiner(self, name: str, rank: int | None = None) -> Worker:
         """Start another worker during the job; it has its rank once `run_until` it is in."""
         self.add(name, self.worker(rank))
         return Worker(self, -1 if rank is None else rank, name)

@@ -46,7 +46,7 @@ class Job:
         self.trainers = [Trainer(self, worker) for worker in cluster.workers]
 
     def join(self, rank, **link):
-        self.trainers.append(Trainer(self, self.cluster.newcomer(f"joiner-{len(self.trainers)}", rank), **link))
+        self.trainers.append(Trainer(self, self.cluster.add_joiner(f"joiner-{len(self.trainers)}", rank), **link))
         return self.trainers[-1]
 
     def remove(self, trainer, leaves):

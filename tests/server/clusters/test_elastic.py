@@ -35,7 +35,7 @@ def sums(cluster: Any, pulls: list[tuple[Any, Any]], limit: float = 5.0) -> list
 
 def join(cluster: Any, lost: Any, name: str = "joiner") -> Any:
     """A process that takes the place of a lost worker."""
-    joiner = cluster.newcomer(name, lost.rank)
+    joiner = cluster.add_joiner(name, lost.rank)
     cluster.run_until(lambda: cluster.session(name) is not None, 5.0, "the joiner's start")
     assert cluster.simulator.machine(name).member.rank == lost.rank
     return joiner
@@ -151,7 +151,7 @@ def test_too_few_workers_wait_for_a_joiner(make_cluster: MakeCluster) -> None:
 
 
 def test_spare_worker_waits_until_a_place_is_free(cluster: Any) -> None:
-    spare = cluster.newcomer("spare", 1)
+    spare = cluster.add_joiner("spare", 1)
     cluster.simulator.run(10.0)
     member = cluster.simulator.machine(spare.name).member
     assert cluster.session(spare.name) is None

@@ -38,7 +38,7 @@ def leads(cluster, worker):
 
 
 def admit(cluster, rank, name="joiner"):
-    joiner = cluster.newcomer(name, rank)
+    joiner = cluster.add_joiner(name, rank)
     cluster.run_until(lambda: cluster.session(name), 5.0, "the joiner's start")
     return joiner
 
@@ -77,7 +77,7 @@ def test_job_grows_shrinks_at_once_in_mid_round_and_reuses_the_slot(make_cluster
 
 def test_joiner_waits_for_the_first_push(make_cluster):
     cluster = elastic(make_cluster, first_round=False)
-    joiner = cluster.newcomer("joiner", 2)
+    joiner = cluster.add_joiner("joiner", 2)
     cluster.simulator.run(3.0)
     assert member(cluster, joiner).waiting_text == "the job has not begun its first round yet"
     push_and_pull(cluster.workers)
@@ -125,7 +125,7 @@ def test_worker_that_closes_its_store_vacates_its_slot_only_if_the_others_go_on(
     for worker in cluster.workers:
         member(cluster, worker).report = lambda worker=worker: Report(round=worker.keys["w"].round)
     cluster.workers[1].leave()
-    cluster.newcomer("joiner", 1)
+    cluster.add_joiner("joiner", 1)
     cluster.simulator.run(5.0)
     assert cluster.session("joiner") is None
     sums(cluster, push_and_pull(cluster.workers[:1]))

@@ -146,7 +146,7 @@ def test_who_comes_for_a_lost_worker_before_anybody_has_come_back(cluster: Any) 
     for name in (*cluster.servers, first.name, third.name):
         cluster.simulator.cut(name, SCHEDULER)
     restart(cluster)
-    joiner = cluster.newcomer("joiner", second.rank)
+    joiner = cluster.add_joiner("joiner", second.rank)
     cluster.simulator.run(2.0)
     for name in (*cluster.servers, first.name, third.name):
         cluster.simulator.heal(name, SCHEDULER)

@@ -88,7 +88,7 @@ def test_the_pieces_of_a_lost_workers_incomplete_push_do_not_count(replaced):
     cluster.simulator.kill(second.name)
     cluster.run_until(lambda: cluster.simulator.machine("server-0").member.roster.worker(1).gone is not None)
     if replaced:
-        replacement = cluster.newcomer("replacement", 1)
+        replacement = cluster.add_joiner("replacement", 1)
         cluster.run_until(lambda: cluster.session("replacement") is not None)
         declare(replacement, incarnation=1, enters=True)
         replacement.submit("push", parts_of_push(replacement, everywhere(2)))
@@ -104,7 +104,7 @@ def test_a_replacement_gets_the_rows_that_its_predecessor_pushed_in_its_place():
     cluster.wait([second.submit("push", parts_of_push(second, rows({5: 100}, (200, 2))))])
     cluster.simulator.kill(second.name)
     cluster.run_until(lambda: cluster.simulator.machine("server-0").member.roster.worker(1).gone is not None)
-    replacement = cluster.newcomer("replacement", 1)
+    replacement = cluster.add_joiner("replacement", 1)
     cluster.run_until(lambda: cluster.session("replacement") is not None)
     touched = TouchedRows(declare(replacement, incarnation=1, enters=True))
     pushpull = replacement.submit("pushpull", parts_of_push(replacement, rows({6: 2}, (200, 2)), [touched]))
