@@ -14,9 +14,7 @@ from torch import Tensor
 class FrozenEdits:
     """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
 
-    def __init__(
-        self, tensors: Mapping[str, Tensor], enabled: bool = True, parameters: Parameters | None = None
-    ) -> None:
+    def __init__(self, tensors: Mapping[str, Tensor], enabled: bool, parameters: Parameters) -> None:
         """`parameters` leads to the model's module, if the binding was given one."""
         self._parameters = parameters
         self._enabled = enabled
@@ -34,10 +32,9 @@ class FrozenEdits:
             # Merging an adapter and unmerging it again rounds twice.
             if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
                 changed.add(name)
-        module = None
-        if self._parameters is not None:
-            module = self._parameters.module
-        changed.difference_update(renormalized_tables({name: tensors[name] for name in changed}, module))
+        changed.difference_update(
+            renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
+        )
         changed.update(self._known.keys() - kept)
         new, self._changed = changed - self._changed, changed
         return {name: tensor for name, tensor in tensors.items() if name in new}

@@ -125,3 +125,13 @@ def test_a_frozen_layer_can_be_edited_again_and_again(make_job):
             assert torch.equal(run.net[2].weight, model(seed)[2].weight)
 
     make_job(2, 1).parallel(train)
+
+
+def test_a_vacant_slot_need_not_edit_the_frozen_layer(make_job):
+    def train(store):
+        run = Run(store, frozen=True)
+        run.net[2].load_state_dict(model(1 + store.rank)[2].state_dict())
+        run.train(EVERY)
+        assert torch.equal(run.net[2].weight, model(1)[2].weight)
+
+    make_job(3, 1, max_workers=3, initial_workers=2, min_workers=1).parallel(train)
