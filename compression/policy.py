@@ -104,10 +104,13 @@ class CompressionPolicy:
             )
             raise parameter_error("pull", "a codec", allowed)
 
-    def check_workers(self, workers: int, outlasts: bool = False) -> None:
-        """Raise ParameterError if a codec does not suit the job. `outlasts`: the job goes on when workers are lost."""
+    def check_workers(self, workers: int, tolerates_loss: bool = False) -> None:
+        """Raise ParameterError if a codec does not suit the job.
+
+        `tolerates_loss`: it continues without lost workers.
+        """
         for params in self.all_params():
-            if outlasts and codec_class(params.type).accumulates:
+            if tolerates_loss and codec_class(params.type).accumulates:
                 allowed = f"another codec with min_workers: {params.type} keeps state for lost workers too"
                 raise parameter_error("type", params.type, allowed)
             if workers > 1 and codec_class(params.type).one_worker:

@@ -98,7 +98,7 @@ class SentWatch:
     """Warns of a setting that does not suit the gradients: once, whatever the number of keys and rounds."""
 
     def __init__(self) -> None:
-        self._told: set[Params] = set()
+        self._warned: set[Params] = set()
         self._looks: Counter[Key] = Counter()  # consecutive looks that found an unusual share
 
     def look(self, pushes: Iterable[Prepared]) -> None:
@@ -106,7 +106,7 @@ class SentWatch:
         unfit: dict[Params, list[tuple[Prepared, float, float]]] = defaultdict(list)
         for push in pushes:
             codec, key = push.codec, push.encoder.key
-            if push.round % EVERY or not isinstance(codec, Scaled) or codec.params in self._told:
+            if push.round % EVERY or not isinstance(codec, Scaled) or codec.params in self._warned:
                 continue
             # dgc, the codec that masks momentum, sends a set share. Judge it by how much its clipping leaves.
             share = push.clip if codec.masks_momentum else push.encoder.sent.latest
@@ -115,7 +115,7 @@ class SentWatch:
             if self._looks[key] >= PATIENCE and (threshold := threshold_for(as_float32(on_host(push.flat)))):
                 unfit[codec.params].append((push, share, threshold))  # threshold 0 would mean a gradient of zeros
         for params, weighed in unfit.items():
-            self._told.add(params)
+            self._warned.add(params)
             self._warn(weighed)
 
     def _warn(self, weighed: list[tuple[Prepared, float, float]]) -> None:

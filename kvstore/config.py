@@ -201,7 +201,7 @@ ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Con
 """The variable of each setting."""
 OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVSTORE_SNAPSHOT_EVERY"}
 """Aliases, which count where the variable in `ENVIRONMENT` is not set."""
-VARIABLES_ELSEWHERE = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN")
+OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN")
 """Variables that are no settings of a job."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
 REQUIRED = ("root_uri", "root_port", "num_workers", "num_servers")
@@ -290,7 +290,7 @@ def _warn_of_unknown(environment: Mapping[str, str]) -> None:
     """Warn of misspelt KVSTORE_* variables. Only workers do so, since theirs is the output that users read."""
     if role_in(environment) not in ("", Role.WORKER):
         return
-    known = (*ENVIRONMENT.values(), *VARIABLES_ELSEWHERE)
+    known = (*ENVIRONMENT.values(), *OTHER_VARIABLES)
     for name in environment:
         if (
             name.startswith("KVSTORE_")

@@ -140,7 +140,7 @@ class KVStore(BaseStore):
             raise wrong_parameter("on_change", "callback", callback, "a function that takes the ranks")
         self._known_workers, self._on_change = self.workers, callback
 
-    def _tell_of_change(self) -> None:
+    def _report_change_of_workers(self) -> None:
         if self._on_change is not None and (workers := self.workers) != self._known_workers:
             self._known_workers = workers
             self._on_change(workers)

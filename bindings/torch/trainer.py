@@ -94,7 +94,7 @@ class Trainer:
         self._parameters = Parameters(params)
         if own := [name for name, tensor in self._parameters.excluded.items() if tensor.requires_grad]:
             allowed = "parameters that all ranks share; DistributedOptimizer also trains those of one rank"
-            raise refused("params", f"{own[0]!r}, which DistributedDataParallel is told to ignore", allowed)
+            raise refused("params", f"{own[0]!r}, which DistributedDataParallel ignores", allowed)
         named = {**self._parameters.tensors, **self._parameters.frozen}
         self._sparse = SparseGradients(params, named.items(), sparse_parameters)
         self._optimizer_params: dict[str, Any] = dict(optimizer_params or {})

@@ -27,7 +27,7 @@ _LEVEL_BYTES = 8
 
 
 class SparseLocoParams(Params, frozen=True, tag="sparseloco"):
-    """ratio: share of the elements of each block that is sent. decay: share of the residual that outlasts a round."""
+    """ratio: share of the elements of each block that is sent. decay: share of the residual that a round keeps."""
 
     ratio: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1 / 32
     decay: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.95

@@ -260,7 +260,7 @@ class DistStore(KVStore):
     ) -> Handle:
         """Start a push, and with `pull` the pull of its result. For `deferred` see `Calls.leave_behind`."""
         what = "pushpull" if pull else "push"
-        self._tell_of_change()
+        self._report_change_of_workers()
         priority = check_priority(priority)
         with self._opened():
             if pull:

@@ -230,7 +230,7 @@ class Visitors:
         process is stopped or out of reach.
 
         The peer's message is longer than `longest_message` and has not ended. ZeroMQ would store all of it, since it
-        limits frames only. This can be told only when every complete message has been read, which `all_read` says.
+        limits frames only. This is known only when every complete message has been read, which `all_read` says.
 
         Returns the nodes that need a heartbeat: their own are stuck behind a slowly arriving message, and get no reply.
         """

@@ -49,7 +49,7 @@ def connection_of(descriptor: int) -> socket.socket:
 
 
 def cut(connection: socket.socket) -> None:
-    """End a connection. ZeroMQ then closes it, which this option makes a reset: the other end is told at once."""
+    """End a connection. ZeroMQ then closes it, which this option makes a reset: the other end sees it at once."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.shutdown(socket.SHUT_RDWR)
 

@@ -59,7 +59,7 @@ class PeerWait:
             if now >= max(since, self._logged_at) + pause:
                 self._logged_at = now
                 log.warning(
-                    "%s has waited %.0f s in %s: %s alive and busy elsewhere. The limit is %g s (KVSTORE_PEER_TIMEOUT)",
+                    "%s has waited %.0f s in %s: %s alive and busy. The limit is %g s (KVSTORE_PEER_TIMEOUT)",
                     who, now - since, self.stall.what, _subject(notice.busy), self._limit,
                 )  # fmt: skip
 

@@ -28,7 +28,7 @@ from kvstore.bindings.torch.local_steps.wrappers import reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError, MismatchError
+from kvstore.errors import ConfigError
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.store import KVStore
@@ -229,8 +229,7 @@ class LocalSteps:
     def share_samples(self, size: int, seed: int, per_step: int) -> Samples:
         """Let the rounds divide a dataset among the replicas. Scripts use `ElasticSampler`, which calls this."""
         replica = self._layout.replica
-        if len(set(replica.run_on_all_ranks(lambda: f"{size} {seed} {per_step}"))) > 1:
-            raise MismatchError("the processes of a replica must give ElasticSampler the same arguments")
+        replica.check_settings("ElasticSampler", {"len(dataset)": size, "seed": seed, "samples_per_step": per_step})
         ledger = None
         with self._link.call() as worker:
             if worker is not None and replica.position == 0:

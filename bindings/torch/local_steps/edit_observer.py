@@ -23,6 +23,8 @@ UNOBSERVED_FROM = 3
 """From this many calls of `LocalSteps.step` since a given optimizer's step, another optimizer may be training."""
 WARN_FROM = 30
 """The same count for a warning. A GradScaler skips fewer steps while it searches for its scale."""
+_ABSTAINS = -1
+"""In place of the checksum in `Fact.FROZEN_EDIT`."""
 
 
 class EditObserver:
@@ -134,9 +136,14 @@ class _FrozenObserver:
     def __init__(self, worker: Worker, parameters: Parameters, enabled: bool) -> None:
         self._worker = worker
         self._frozen = parameters.frozen
-        self._edits = FrozenEdits(parameters.frozen, enabled and worker.kvstore.num_workers > 1, parameters)
+        # To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like
+        # a new edit. So it reports none, and follows the others.
+        self._abstains = worker.kvstore.replaces
+        enabled = enabled and worker.kvstore.num_workers > 1 and not self._abstains
+        self._edits = FrozenEdits(parameters.frozen, enabled, parameters)
         self._edited: list[str] = []
         """The edit that the rounds carry."""
+        self._forget_edit()
 
     def before_round(self) -> None:
         if self._edited:
@@ -146,34 +153,40 @@ class _FrozenObserver:
             self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
 
     def after_round(self) -> None:
-        if not self._edited:
-            return
         store = self._worker.kvstore
-        edits = self._worker.facts.received(Fact.FROZEN_EDIT)
-        if not edits.get(store.rank):
-            return  # no completed round has carried the edit yet
-        if not edits.keys() >= set(store.workers):
+        received = self._worker.facts.received(Fact.FROZEN_EDIT)
+        if not received.get(store.rank):
+            return  # no completed round has carried an edit of this worker
+        if not received.keys() >= set(store.workers):
             return  # a late worker would miss the collective, so the next round decides
+        edits = {rank: edit for rank, edit in received.items() if edit != _ABSTAINS}
         edited = self._edited
         self._forget_edit()
-        others = [rank for rank in edits if edits[rank] != edits[store.rank]]
-        if others:
+        if len(set(edits.values())) == 1 and all(edits.values()):
+            self._equalize(edited)
+        elif not self._abstains:
+            other = next(rank for rank in edits if edits[rank] != edits[store.rank])
             raise ConfigError(
-                f"rank {store.rank} changed the frozen parameter {edited[0]!r}, but rank {others[0]} did not "
+                f"rank {store.rank} changed the frozen parameter {edited[0]!r}, but rank {other} did not "
                 "change the same ones: make the change on every rank, or pass those of one rank in `exclude`",
                 key=edited[0],
                 rank=store.rank,
             )
-        names = [name for name in edited if name in self._frozen]
-        self._worker.equalize_frozen(names)
-        self.accept(names)
 
     def accept(self, names: list[str]) -> None:
         """Note that all workers have the same values of these tensors."""
         self._edits.accept({name: self._frozen[name] for name in names})
-        if set(names) >= set(self._edited):
+        if self._edited and set(names) >= set(self._edited):
             self._forget_edit()
+
+    def _equalize(self, edited: list[str]) -> None:
+        edited_by_rank = self._worker.kvstore.group_at_round().all_gather(edited, "the names of edited parameters")
+        names = [name for name in edited_by_rank[edited_by_rank.root] if name in self._frozen]
+        self._worker.equalize_frozen(names)
+        self.accept(names)
 
     def _forget_edit(self) -> None:
         self._edited = []
         self._worker.facts.clear(Fact.FROZEN_EDIT)
+        if self._abstains:
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)

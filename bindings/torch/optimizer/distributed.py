@@ -68,7 +68,7 @@ class DistributedOptimizer(torch.optim.Optimizer):  # type: ignore[misc]  # torc
                 the exchange.
             exclude: parameters that belong to this rank, such as its shard of embedding tables: names, shell
                 patterns, modules or parameters. They are stepped, but neither broadcast nor averaged, and checkpoints
-                keep them for each rank. Those that DistributedDataParallel is told to ignore are excluded too.
+                keep them for each rank. Those that DistributedDataParallel ignores are excluded too.
             hierarchical: in a job on several machines, sum uncompressed within each machine, so that a gradient
                 crosses the link between machines only once.
             detect_edits: notice weights that are changed outside of the optimizer, and keep them equal on all ranks.

@@ -8,8 +8,8 @@
 Rank 0 declares keys only when all their chunks are in place, so no push can come before the value.
 
 A worker that took the place of a lost one gives no values, even as rank 0. At its first push it enters the rounds: it
-declares its keys anew with the round after which it pushes. Each server answers with that round, or with a later one
-if that is complete already; from then on its rounds wait for the newcomer. So the question is repeated, with the latest
+declares its keys again with the round after which it pushes. Each server answers with that round, or with a later one
+if that is complete already; from then on its rounds wait for this worker. So the question is repeated, with the latest
 of all answers, until the servers agree. `LocalSteps` enters earlier, at a round of its choice (`startup/catch_up`).
 """
 
@@ -90,7 +90,7 @@ class Assigner:
         """Take part in the rounds of keys from now on, if this worker came in the place of a lost one.
 
         Keys that are pushed equally often are at the same round, or at two that follow each other: all go on with the
-        later one, so that the newcomer and the others push them in the same steps.
+        later one, so that this worker and the others push them in the same steps.
         """
         if not self.entered:
             self._enter([key for key in keys if not key.entered], keys)
@@ -130,13 +130,13 @@ class Assigner:
                 self._calls.run_in_waves(what, assignments(flats, self._message_bytes))
             for table, value in tables.items():
                 write_value(self._calls, table, value)
-        self._tell_servers(what, keys, defines=True)
+        self._send_declarations(what, keys, defines=True)
 
     def _declare(self, keys: Sequence[DistKey], enters: bool = False) -> None:
         """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
-        answers = self._tell_servers(f"rank 0's value of {listed(keys)}", keys, enters=enters)
+        answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, enters=enters)
         self.positions = [declared.position for declared, _ in answers]
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):
@@ -149,7 +149,7 @@ class Assigner:
                 if entry.earlier is not None:
                     key.encoder.earlier = entry.earlier
 
-    def _tell_servers(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
+    def _send_declarations(self, what: str, keys: Sequence[DistKey], **flags: bool) -> list[Answer]:
         """Declare keys. A broadcast of known keys does without a lost server that holds nothing of them."""
         lost: set[str] = set()
         while True:

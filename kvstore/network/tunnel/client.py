@@ -76,7 +76,7 @@ class Tunnel:
 
     Args:
         secret: authenticates connections; it must be the same at both ends.
-        timeout: the longest outage in seconds that a stream outlasts.
+        timeout: the longest outage in seconds that a stream survives.
         proxy: the URL of a SOCKS5 proxy through which gateways are dialed.
 
     Raises:

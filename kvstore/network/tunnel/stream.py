@@ -27,7 +27,7 @@ _HEARTBEAT = 1.0
 
 
 class Stream(Generic[C]):
-    """The state of one end. The stream outlasts outages of up to `timeout` seconds."""
+    """The state of one end. The stream survives outages of up to `timeout` seconds."""
 
     def __init__(self, timeout: float, now: float) -> None:
         self.sender, self.receiver = Sender(), Receiver()
@@ -36,7 +36,7 @@ class Stream(Generic[C]):
         """When each connection last received bytes, oldest connection first."""
         self.uses_bbr = False
         self._timeout = timeout
-        self._heard_at = self._ticked_at = self._beat_at = now
+        self._last_seen = self._ticked_at = self._beat_at = now
         self._peer_needs = 1
 
     @property
@@ -50,11 +50,11 @@ class Stream(Generic[C]):
         return self.sender.ended and self.sender.is_flushed and self.receiver.ended
 
     def is_connected(self, now: float) -> bool:
-        return bool(self.connections) and now - self._heard_at <= self._silence_limit
+        return bool(self.connections) and now - self._last_seen <= self._silence_limit
 
     def is_expired(self, now: float) -> bool:
         """The silence is longer than the outage, by the age of the last heartbeat and the time to reconnect."""
-        return now - self._heard_at > self._timeout + self._silence_limit + self.heartbeat
+        return now - self._last_seen > self._timeout + self._silence_limit + self.heartbeat
 
     def connections_to_open(self, now: float) -> int:
         """How many the dialer should add. After silence that is one, since its address may have changed."""
@@ -64,13 +64,13 @@ class Stream(Generic[C]):
 
     def ack_connection(self) -> C | None:
         """The oldest connection that works. It carries no data if there are others, so acknowledgements never queue."""
-        recent = self._heard_at - self._silence_limit
-        return next((connection for connection, heard_at in self.connections.items() if heard_at >= recent), None)
+        recent = self._last_seen - self._silence_limit
+        return next((connection for connection, last_seen in self.connections.items() if last_seen >= recent), None)
 
     def data_connections(self) -> list[C]:
         """As many connections as this direction needs, and two if possible, so that one can relieve the other."""
-        recent = self._heard_at - self._silence_limit
-        working = [connection for connection, heard_at in self.connections.items() if heard_at >= recent]
+        recent = self._last_seen - self._silence_limit
+        working = [connection for connection, last_seen in self.connections.items() if last_seen >= recent]
         return working[1 : 1 + max(self.needs, 2)] if len(working) > 2 else working
 
     def segment_size(self) -> int:
@@ -86,7 +86,7 @@ class Stream(Generic[C]):
 
     def hear(self, connection: C, now: float) -> None:
         """Note that a connection is new or has received bytes."""
-        self.connections[connection] = self._heard_at = now
+        self.connections[connection] = self._last_seen = now
 
     def remove(self, connection: C) -> None:
         del self.connections[connection]
@@ -115,13 +115,13 @@ class Stream(Generic[C]):
         A connection is dead only if it is silent while another is not: one that is merely slow is never closed.
         """
         if (pause := now - self._ticked_at) > self.heartbeat:  # this process was not running, and could not hear
-            self._heard_at = min(self._heard_at + pause, now)
-            self.connections = {known: min(heard_at + pause, now) for known, heard_at in self.connections.items()}
+            self._last_seen = min(self._last_seen + pause, now)
+            self.connections = {known: min(last_seen + pause, now) for known, last_seen in self.connections.items()}
         self._ticked_at = now
         if len(self.connections) > 1 and self.is_connected(now):
             self.sender.find_overdue(now)
-        dead_before = self._heard_at - 2 * self._silence_limit
-        return [connection for connection, heard_at in self.connections.items() if heard_at < dead_before]
+        dead_before = self._last_seen - 2 * self._silence_limit
+        return [connection for connection, last_seen in self.connections.items() if last_seen < dead_before]
 
     @property
     def _silence_limit(self) -> float:

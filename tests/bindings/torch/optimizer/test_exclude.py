@@ -66,7 +66,7 @@ def test_each_rank_resumes_with_its_own_parameters_and_their_momentum(make_job, 
 def test_a_trainer_refuses_parameters_that_ddp_ignores():
     net = sharded(0)
     net._ddp_params_and_buffers_to_ignore = ["tables.0"]
-    with pytest.raises(ParameterError, match=r"'tables\.0', which DistributedDataParallel is told to ignore"):
+    with pytest.raises(ParameterError, match=r"'tables\.0', which DistributedDataParallel ignores"):
         Trainer(net, torch.optim.SGD)
 
 
