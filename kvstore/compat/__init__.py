@@ -1,8 +1,13 @@
 """Adapters that keep programs and files of earlier releases working. New code uses nothing from here.
 
-`names`: renamed imports and entry-point groups. `codecs`: codecs with `check` and `decode_add`. `journal`: the first
-format of the gossip journal. `demo`: the command `kvstore-server demo`. `torch_files`: checkpoint files that were
-written with `torch.save`. `discovery`: searches for the PyTorch objects that a binding was not given.
-`callers`: readers of `DistributedOptimizer.param_groups` that do not call `synchronize`.
-`trainer_search`: callbacks for the Trainer of transformers that were not attached.
+| file | keeps working |
+|---|---|
+| `names`, `states` | renamed imports and entry-point groups |
+| `codecs` | codecs with `check` and `decode_add` |
+| `consensus` | bindings that call `run_on_all_ranks` with exchanges |
+| `demo` | the command `kvstore-server demo` |
+| `journal`, `torch_files` | earlier gossip journals; checkpoint files that were written with `torch.save` |
+| `discovery` | scripts that give `LocalSteps` no `optimizer` or `ddp`: it searches the heap |
+| `trainer_search` | scripts that do not `attach` their callback to the Trainer: it searches the call stack |
+| `callers` | scripts that unscale or clip an incomplete accumulation without `synchronize()`: it reads the call stack |
 """
