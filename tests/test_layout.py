@@ -66,6 +66,23 @@ LAYERS = (
 ADAPTERS = "compat"
 """This folder has adapters for every layer, so it belongs to none."""
 
+INSPECTING = {
+    *("dis", "opcode", "__code__", "co_code", "co_names", "getsource"),
+    *("_getframe", "_current_frames", "currentframe", "f_back", "f_locals", "f_globals", "tb_frame"),
+    *("walk_stack", "extract_stack", "format_stack", "getouterframes"),
+    *("get_objects", "get_referrers", "get_referents"),
+}
+SEARCHES = {
+    "kvstore/compat/callers.py": {"bindings/torch/optimizer/distributed.py"},
+    "kvstore/compat/discovery.py": {
+        "bindings/torch/edits/max_norm.py",
+        "bindings/torch/local_steps/optimizers.py",
+        "bindings/torch/local_steps/wrappers.py",
+    },
+    "kvstore/compat/trainer_search.py": {"bindings/huggingface/callbacks.py"},
+}
+"""The modules that search on behalf of programs of earlier releases, and the modules that call each."""
+
 HEAVY = ("numba", "torch", "jax", "ray", "cupy", "click", "rich", "matplotlib", "safetensors")
 UNSAFE_MODULES = ("pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle")
 UNSAFE_CALLS = ("eval", "exec", "compile")
@@ -277,6 +294,43 @@ def test_bindings_and_local_steps_use_no_private_member_of_a_store() -> None:
         if isinstance(node, ast.Attribute) and private.fullmatch(ast.unparse(node))
     ]
     assert found == []
+
+
+def inspections(tree: ast.AST) -> set[str]:
+    """The names by which this code reaches bytecode, stack frames or the heap."""
+    names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            names.add(node.attr)
+        elif isinstance(node, ast.ImportFrom):
+            names |= {node.module, *(alias.name for alias in node.names)}
+        elif isinstance(node, ast.Import):
+            names |= {alias.name for alias in node.names}
+    found = names & INSPECTING
+    if re.search(r"\binspect\.(stack|trace)\b", ast.unparse(tree)):
+        found.add("inspect.stack")
+    return found
+
+
+@pytest.mark.parametrize(
+    "code",
+    ["import dis", "from gc import get_objects", "sys._getframe(1)", "inspect.stack()", "f.__code__.co_names",
+     "traceback.walk_stack(None)"],
+)  # fmt: skip
+def test_inspection_is_recognized(code: str) -> None:
+    assert inspections(ast.parse(code))
+
+
+def test_only_the_searches_for_earlier_programs_inspect_bytecode_the_stack_or_the_heap() -> None:
+    shortens_tracebacks = "kvstore/errors.py"  # which only changes what is printed
+    assert {module.path for module in product() if inspections(module.tree)} == {*SEARCHES, shortens_tracebacks}
+
+
+def test_each_search_has_its_known_callers() -> None:
+    """Each of them searches only for an object that it was not given, which its own tests show."""
+    for path, callers in SEARCHES.items():
+        name = import_name(path)
+        assert {module.path for module in product() if name in {found.target for found in imports(module)}} == callers
 
 
 def test_import_kvstore_loads_nothing_heavy() -> None:
