@@ -5,6 +5,8 @@ The first has link speeds. The second stores each worker's registration message,
 
 from __future__ import annotations
 
+from typing import cast
+
 import msgspec
 
 from kvstore.network.messages.gossip import Result
@@ -79,7 +81,7 @@ def migrate_journal(text: bytes) -> Journal | None:
     """Convert a journal of an earlier format. Return None if `text` is not one."""
     for layout in (FirstJournal, SecondJournal):
         try:
-            old: FirstJournal | SecondJournal = msgspec.json.decode(text, type=layout)
+            old = cast(FirstJournal | SecondJournal, msgspec.json.decode(text, type=layout))
         except msgspec.DecodeError:
             continue
         return Journal(

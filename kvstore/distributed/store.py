@@ -438,6 +438,7 @@ class DistStore(KVStore):
 
     @property
     def job_id(self) -> str:
+        """The identifier that all processes of this job share."""
         return self._member.job
 
     @property

@@ -24,7 +24,7 @@ from kvstore.bindings.torch.local_steps.samples import Samples
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker
-from kvstore.bindings.torch.local_steps.wrappers import reshard
+from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
@@ -122,6 +122,9 @@ class LocalSteps:
         check_switch(detect_edits)
         reshard(model)
         self._optimizers = InnerOptimizers(optimizer)
+        if ddp is None and optimizer is not None and contained_in(model):
+            # A script without `optimizer` may be older than `add_ddp`, so its later wrappers are still searched for.
+            ddp = ()
         self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         check_left_alone(self._parameters, ddps)

@@ -52,8 +52,9 @@ class FinalState:
             # The first collective of `finish`. The later ones do not wait for a worker that misses its deadline.
             by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
         except OperationTimeoutError as error:
-            text = f"{error}. Call finish() on every rank, after the same step"
-            raise OperationTimeoutError(text, **error.facts) from None
+            raise OperationTimeoutError(
+                f"{error}. Call finish() on every rank, after the same step", **error.facts
+            ) from None
         modified = set[str]().union(*by_rank.values())
         return [name for name in checksums if name in modified]
 

@@ -40,7 +40,7 @@ class Wrappers:
 
     def add(self, wrapper: nn.Module, parameters: Parameters) -> None:
         """Raises as the constructor."""
-        found = _contained_in(wrapper)  # `torch.compile` may be around it
+        found = contained_in(wrapper)  # `torch.compile` may be around it
         if not found:
             allowed = "a DistributedDataParallel, a sequence of them, or () if there is none"
             raise refused("ddp", type(wrapper).__name__, allowed)
@@ -53,9 +53,8 @@ class Wrappers:
         """Return the wrappers that all-reduce some of these parameters, except the `known` ones."""
         if not (dist.is_available() and dist.is_initialized()):
             return []
-        for ddp in _contained_in(parameters.source):
+        for ddp in contained_in(parameters.source):
             self._given[ddp] = None
-            self._are_given = True
 
         def is_wanted(ddp: Any) -> bool:
             return ddp not in known and bool(ranks_of(ddp)) and _reduces_some(ddp, parameters)
@@ -65,7 +64,8 @@ class Wrappers:
         return discovery.find_ddp_wrappers(is_wanted)
 
 
-def _contained_in(model: object) -> list[Any]:
+def contained_in(model: object) -> list[Any]:
+    """Return the DDP wrappers among a module and its submodules."""
     if not isinstance(model, nn.Module):
         return []
     return [module for module in model.modules() if isinstance(module, nn.parallel.DistributedDataParallel)]

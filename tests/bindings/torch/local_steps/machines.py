@@ -284,6 +284,17 @@ def check_given_objects_need_no_search():
     logged.truncate(0)
 
 
+def check_a_script_that_gives_no_objects_may_wrap_its_model_again():
+    net = model(0)
+    first = DistributedDataParallel(net)
+    local = LocalSteps(first, **EXACT)
+    second = DistributedDataParallel(net)
+    local.step()
+    assert dist.get_world_size(second.process_group) == 2
+    local.close()
+    logged.truncate(0)
+
+
 def check_fsdp():
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
@@ -345,6 +356,7 @@ else:
     check_excluded()
     check_refused_within_a_replica()
     check_resized_buffers()
+    check_a_script_that_gives_no_objects_may_wrap_its_model_again()
     check_one_machine(check_ddp())
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes
 dist.barrier()
