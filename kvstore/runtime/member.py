@@ -1,7 +1,7 @@
 """A process's own side of membership: joining, staying alive, learning who is out, leaving. Pure.
 
 A worker or server registers with the scheduler, again in every heartbeat, until `Start` says that it is in. From then
-on it sends a heartbeat in every heartbeat, and the answers tell which other processes are out. The same answers are
+on it sends heartbeats, and the answers tell which other processes are out. The same answers are
 the scheduler's heartbeat: a scheduler that has been silent for `dead_after` is lost. Time during which this process
 itself stood still does not count, since it could not receive anything then. At the end the process says `Leave` until
 that is acknowledged.
@@ -209,7 +209,7 @@ class Member:
         return []
 
     def tick(self, now: float) -> list[Action]:
-        """Give heartbeats, ask again for what was not answered, notice that the scheduler is gone."""
+        """Send heartbeats, ask again for what was not answered, notice that the scheduler is gone."""
         # While this process itself was suspended, it could not receive anything: that time proves nothing.
         self._silence += min(max(0.0, now - self._ticked), self.config.heartbeat)
         self._ticked = now

@@ -69,4 +69,4 @@ class StateMachine(Protocol):
         """React to a lost connection: one that we opened broke, or a message to that address could not be sent."""
 
     def tick(self, now: float) -> Iterable[Action]:
-        """Check deadlines, repeat messages, give heartbeats. Called several times per heartbeat."""
+        """Check deadlines, repeat messages, send heartbeats. Called several times per heartbeat."""

@@ -14,7 +14,7 @@
     worker ── Fetch ──▶ parent worker      answered by Model, the mean of all
            ◀── Agreed ──                   all who wait have the same final model; to train on, send Ready again
 
-Workers answer each other at the address that they listen on, which the coordinator tells. They give heartbeats by
+Workers answer each other at the address that they listen on, which the coordinator tells. They send heartbeats by
 `Beat`, answered by a `Roster` of those that are out (also sent at once to those who may wait for one of them), and
 close with `Leave`. What is lost on the way is made up for by repeats:
 
