@@ -119,7 +119,7 @@ def local_steps(model: str, every: int, rounds: int, step_time: float, delay: in
     weights = OnlyWeights(MODELS[model])
     inner = sgd(weights)
     # `inner` rests for most steps, and no weights are loaded, so there is nothing to observe.
-    local = LocalSteps(weights, every, delay=delay, balance=balance, optimizer=())
+    local = LocalSteps(weights, every, delay=delay, balance=balance, optimizer=(), detect_edits=False)
     wait_for_limits()
     first, start, made = every + delay if balance else 0, time.perf_counter(), 0
     while local.steps < first + rounds * every:

@@ -111,6 +111,8 @@ class LocalSteps:
 
         Other parameters and errors: as for `kvstore.LocalSteps`.
         """  # fmt: skip
+        if isinstance(every, Optimizer):
+            raise refused("every", type(every).__name__, "a number of steps: write LocalSteps(model, optimizer=...)")
         if replica_size is not None:
             replica_size = convert_value(replica_size, Annotated[int, Meta(ge=1)], "replica_size", "LocalSteps")
         settings = {

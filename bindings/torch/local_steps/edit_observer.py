@@ -31,7 +31,7 @@ class EditObserver:
     """PyTorch calls `before_step` and `after_step`. `LocalSteps` calls the rest, around its calls of the worker."""
 
     def __init__(self, worker: Worker, parameters: Parameters, optimizers: InnerOptimizers, enabled: bool) -> None:
-        """`enabled` is `detect_edits`. If it is False, no weight is read, and only the warnings remain."""
+        """`enabled` is `detect_edits`. If it is False, no weight is read."""
         self._worker = worker
         self._parameters = parameters
         self._optimizers = optimizers
@@ -39,7 +39,7 @@ class EditObserver:
         self._frozen = _FrozenObserver(worker, parameters, enabled)
         self._steps_since_optimizer = 0
         self._warned_of_untracked = False
-        self._warned_of_unobserved = False
+        self._warns_of_unobserved = enabled
         optimizers.observe(self)
         # The script may call the store's own `save` and `load`, which bypass `LocalSteps`.
         worker.register_state_dict_pre_hook(self.detect)
@@ -107,12 +107,13 @@ class EditObserver:
             self._worker.set_weights(updated)
 
     def _warn_of_unobserved_optimizer(self) -> None:
-        if self._steps_since_optimizer < WARN_FROM or self._warned_of_unobserved or not self._optimizers.had_any:
+        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
             return
-        self._warned_of_unobserved = True
+        self._warns_of_unobserved = False
         log.warning(
             "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "
-            "go unnoticed. If the script has created another optimizer, call local.add_optimizer(optimizer)",
+            "go unnoticed. Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass "
+            "detect_edits=False",
             self._steps_since_optimizer,
         )
 

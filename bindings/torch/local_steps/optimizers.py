@@ -16,13 +16,11 @@ class InnerOptimizers:
     """Holds the given optimizers weakly, so that one which the script has replaced frees its state.
 
     `are_given` is False for a script that has passed none. All optimizers of the process then count.
-    `had_any`: whether at least one was given, even if it is freed by now.
     """
 
     def __init__(self, given: Optimizer | Iterable[Optimizer] | None) -> None:
         """Raises ParameterError if one is not an optimizer."""
         self.are_given = False
-        self.had_any = False
         self._given: WeakSet[Optimizer] = WeakSet()
         self._hooks: StepHooks | None = None
         self._global_hooks: discovery.AllOptimizerHooks | None = None
@@ -35,7 +33,6 @@ class InnerOptimizers:
         """Raises as the constructor, and then nothing has changed."""
         self._given.update([unwrap(optimizer) for optimizer in optimizers])
         self.are_given = True
-        self.had_any |= bool(self._given)
         self._update_hooks()
 
     def observe(self, observer: StepObserver) -> None:

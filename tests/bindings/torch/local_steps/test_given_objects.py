@@ -125,13 +125,22 @@ def test_an_optimizer_that_was_not_given_still_trains_and_gets_a_warning(make_jo
     expected = make_job(2, 1).parallel(lambda store: train(store, True))
     assert warnings_in(caplog) == []
     assert_same(make_job(2, 1).parallel(lambda store: train(store, False)), expected)
-    assert ["call local.add_optimizer" in text for text in warnings_in(caplog)] == [True, True]
+    assert ["Call local.add_optimizer" in text for text in warnings_in(caplog)] == [True, True]
+
+
+@pytest.mark.parametrize("detect_edits", [True, False])
+def test_a_forgotten_add_optimizer_gets_a_warning(caplog, detect_edits):
+    run = Run()
+    run.local = LocalSteps(run.net, 100, kvstore.create("device"), optimizer=(), detect_edits=detect_edits)
+    run.train(40)
+    assert sum("Call local.add_optimizer" in text for text in warnings_in(caplog)) == detect_edits
 
 
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
         ({"optimizer": torch.optim.SGD}, "optimizer: got type, expected a torch.optim.Optimizer"),
+        ({"every": torch.optim.SGD([torch.zeros(1)])}, r"got SGD.*LocalSteps\(model, optimizer="),
         ({"optimizer": [None]}, "optimizer: got NoneType"),
         ({"ddp": nn.Linear(1, 1)}, "ddp: got Linear, expected a DistributedDataParallel"),
     ],
