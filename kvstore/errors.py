@@ -16,7 +16,7 @@ from __future__ import annotations
 import difflib
 import functools
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, TypeAlias, TypeVar, cast
 
@@ -154,6 +154,14 @@ def nearest_first(name: str, known: Iterable[str]) -> list[str]:
         return -1.0 if name.lower() == initials else -alike
 
     return sorted(known, key=lambda candidate: (unlike(candidate), candidate))
+
+
+def listed_ranks(ranks: Sequence[int], most: int = 10) -> str:
+    """Return '0, 2, 3' for a message, or '0, 2 and 5 more' if there are more than `most`."""
+    shown = ", ".join(map(str, ranks[:most]))
+    if len(ranks) <= most:
+        return shown
+    return f"{shown} and {len(ranks) - most} more"
 
 
 def public(call: C) -> C:

@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TypeAlias
 
+from kvstore.errors import listed_ranks
 from kvstore.shared_types import Key
 
 Fingerprints: TypeAlias = dict[str, list[float]]
@@ -30,7 +31,6 @@ _TOLERANCE = 1e-4
 _CHANGE_FACTOR = 100
 """How much more a fingerprint has to change between rounds than it differs between identical workers."""
 _GROUPS_SHOWN = 4
-_RANKS_SHOWN = 10
 
 
 def push_name(key: Key, round: int) -> str:
@@ -39,12 +39,8 @@ def push_name(key: Key, round: int) -> str:
 
 def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
     """Return the warning about the ranks that are identical, or '' if there are none."""
-    named = []
-    for ranks in _groups(workers, _are_identical)[:_GROUPS_SHOWN]:
-        text = "workers " + ", ".join(map(str, ranks[:_RANKS_SHOWN]))
-        if len(ranks) > _RANKS_SHOWN:
-            text += f" and {len(ranks) - _RANKS_SHOWN} more"
-        named.append(text)
+    groups = _groups(workers, _are_identical)
+    named = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
     if not named:
         return ""
     return (

@@ -7,12 +7,11 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvstore.errors import MismatchError
+from kvstore.errors import MismatchError, listed_ranks
 
 _CHARACTERS_COMPARED = 10_000
 _CHARACTERS_SHOWN = 300
 _VALUES_SHOWN = 8
-_RANKS_SHOWN = 10
 
 
 def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:
@@ -57,10 +56,7 @@ def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> Mi
 def _named(ranks: list[int]) -> str:
     if len(ranks) == 1:
         return f"rank {ranks[0]}"
-    text = "ranks " + ", ".join(map(str, ranks[:_RANKS_SHOWN]))
-    if len(ranks) > _RANKS_SHOWN:
-        text += f" and {len(ranks) - _RANKS_SHOWN} more"
-    return text
+    return f"ranks {listed_ranks(ranks)}"
 
 
 def differences(settings: Sequence[str]) -> list[str]:

@@ -12,6 +12,7 @@ import math
 from typing import NamedTuple
 
 from kvstore.config import Config
+from kvstore.errors import listed_ranks
 from kvstore.network.messages import Progress
 from kvstore.network.messages.membership import Activity
 
@@ -68,6 +69,5 @@ class PeerWait:
 
 
 def _subject(ranks: list[int]) -> str:
-    more = f" and {len(ranks) - _RANKS_SHOWN} more" if len(ranks) > _RANKS_SHOWN else ""
-    names = ", ".join(map(str, ranks[:_RANKS_SHOWN])) + more
+    names = listed_ranks(ranks, _RANKS_SHOWN)
     return f"worker {names} is" if len(ranks) == 1 else f"workers {names} are"

@@ -44,7 +44,7 @@ import msgspec
 from msgspec import structs
 
 from kvstore.config import Config
-from kvstore.errors import JoinError, KVStoreError, MismatchError
+from kvstore.errors import JoinError, KVStoreError, MismatchError, listed_ranks
 from kvstore.gossip.settings import GossipSettings
 from kvstore.network.messages import Ack, AllGather, Barrier, Beat, Exited, Message, Register, Start, Status
 from kvstore.network.messages.gossip import AskSource, Finish, Ready, Result, RoundEnd
@@ -56,7 +56,7 @@ from kvstore.server.gossip.workers import Phase, Worker, Workers
 from kvstore.server.scheduler import admission
 from kvstore.server.scheduler.collective import Participants
 from kvstore.server.scheduler.membership import Membership, failed
-from kvstore.server.scheduler.process import Identity, Process, listed
+from kvstore.server.scheduler.process import Identity, Process
 from kvstore.server.scheduler.roster import Event, Slot, SlotTable
 from kvstore.shared_types import Frame, Role
 
@@ -235,7 +235,7 @@ class Coordinator(Membership):
         slow = [worker.rank for worker in self.workers.among() if not worker.schema]
         if not slow:
             return "", []
-        text = f"training starts when all workers have initialized their model; missing: worker {listed(slow)}"
+        text = f"training starts when all workers have initialized their model; missing: worker {listed_ranks(slow)}"
         return text, [worker.node for worker in self.workers.among(Phase.TRAINING)]
 
     # --- running ---------------------------------------------------------------------------------------------------

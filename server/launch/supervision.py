@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from kvstore.errors import listed_ranks
 from kvstore.network.messages import Exited, Status
 from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.exits import Exit, describe_loss, shell_code
@@ -36,7 +37,6 @@ from kvstore.server.launch.restart_policy import (
 )
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.process import STOPPED
-from kvstore.server.scheduler.process import listed
 from kvstore.shared_types import Role
 
 SCHEDULER = Process(Role.SCHEDULER, 0)
@@ -371,7 +371,7 @@ class Supervision:
             return []
         self._explain_at = math.inf
         if self.local_workers:
-            awaited = f"worker {listed([worker.rank for worker in self.local_workers])}"
+            awaited = f"worker {listed_ranks([worker.rank for worker in self.local_workers])}"
         else:
             awaited = "the workers on other machines"
         seconds = self._deadline - now

@@ -27,9 +27,9 @@ from kvstore.errors import (
     PeerLeftError,
     PeerLostError,
     ProtocolError,
+    listed_ranks,
 )
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
-from kvstore.server.scheduler.process import listed
 from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import SETTINGS_TOPIC, Failure, Frame
 
@@ -290,7 +290,7 @@ class Collective:
         ranks_by_call: dict[_Name, list[int]] = {}
         for rank in sorted(waiting):
             ranks_by_call.setdefault(waiting[rank], []).append(rank)
-        places = [f"worker {listed(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
+        places = [f"worker {listed_ranks(ranks)} in {name}" for name, ranks in ranks_by_call.items()]
         error = MismatchError(
             f"deadlock: the workers are waiting for each other in different calls: {'; '.join(places[:_CALLS_SHOWN])}. "
             "Make these calls on every rank, in the same order"
@@ -324,7 +324,7 @@ class Collective:
         missing = sorted(awaited - gathering.calls.keys())
         return OperationTimeoutError(
             f"{gathering.name} did not complete within {round(expires - gathering.began, 1):g} s: not called "
-            f"yet by worker {listed(missing)} (of {len(awaited)}) (KVSTORE_TIMEOUT sets the limit)",
+            f"yet by worker {listed_ranks(missing)} (of {len(awaited)}) (KVSTORE_TIMEOUT sets the limit)",
             rank=missing[0],
         )
 

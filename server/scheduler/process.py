@@ -63,11 +63,3 @@ class Process:
         if due:
             self.probed_at = now
         return due
-
-
-def listed(ranks: list[int], most: int = 10) -> str:
-    """Return '0, 2, 3' for people, cut after `most` numbers."""
-    shown = ", ".join(str(rank) for rank in ranks[:most])
-    if len(ranks) <= most:
-        return shown
-    return f"{shown} and {len(ranks) - most} more"

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 
 from kvstore.config import Config
+from kvstore.errors import listed_ranks
 from kvstore.network.messages import ProcessStatus
 from kvstore.runtime.roster import SlotState
 from kvstore.server.scheduler.policy import Policy
-from kvstore.server.scheduler.process import Identity, Process, listed
+from kvstore.server.scheduler.process import Identity, Process
 from kvstore.shared_types import Role
 
 
@@ -70,7 +71,7 @@ class Rendezvous:
         ]
         missing = self._missing_required_workers()
         if missing:
-            parts.append(f"missing: worker {listed(missing)}")
+            parts.append(f"missing: worker {listed_ranks(missing)}")
         return "; ".join(part for part in parts if part)
 
     def status(self, now: float) -> list[ProcessStatus]:
@@ -102,7 +103,7 @@ class Rendezvous:
             if len(missing) == 1:
                 names.append(f"{role} {missing[0]}")
             else:
-                names.append(f"{role}s {listed(missing)}")
+                names.append(f"{role}s {listed_ranks(missing)}")
         if not counts:
             return ""
         return f"{' and '.join(counts)} registered; missing: {'; '.join(names)}"
