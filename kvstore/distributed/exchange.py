@@ -77,16 +77,16 @@ class Rounds:
 
     def push(
         self,
-        pushes: Sequence[tuple[DistKey, KeyPush]],
+        pushes: Sequence[KeyPush],
         destinations: Sequence[Destination],
         priority: int,
         finish: Callable[[], Any],
     ) -> Handle:
         """Submit the next round of keys as it is encoded; if that fails, the missing chunks abort the round."""
-        rounds = {key: push.round for key, push in pushes}
-        parts = sum(push.parts for _, push in pushes) + sum(pulled.parts for pulled in destinations)
+        rounds = {push.key: push.round for push in pushes}
+        parts = sum(push.parts for push in pushes) + sum(pulled.parts for pulled in destinations)
         operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
-        batches = push_parts([push for _, push in pushes], destinations, priority, self._trace)
+        batches = push_parts(pushes, destinations, priority, self._trace)
         self._begun = _BegunPush(rounds, priority)
         try:
             self._calls.feed(operation, self._until_all_are_taken(batches))

@@ -17,6 +17,7 @@ import numpy as np
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
+from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.network.messages import AllGather, AllGathered, DropParcel, GetPiece, PutPiece
@@ -133,5 +134,4 @@ class StoreGroup(Group):
 
     def _drop(self, parcel: str) -> None:
         message = DropParcel(sequence=0, rank=self.rank, parcel=parcel)
-        requests = [Request(server_address(server), message) for server in range(self._num_servers)]
-        self._calls.run(f"freeing {parcel}", requests)
+        self._calls.run(f"freeing {parcel}", to_all_servers(self._num_servers, message))

@@ -285,13 +285,12 @@ class DistStore(KVStore):
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
             on_device = any(destination.on_device for destination in destinations)
-            pushes = list(zip(keys, prepared, strict=True))
             self._first_pushes.observe(
                 (key.key, push.round, push.flat)
                 for (key, arrays), push in zip(gradients, prepared, strict=True)
                 if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
             )
-            handle = self._rounds.push(pushes, destinations, priority, (lambda: None) if on_device else finish)
+            handle = self._rounds.push(prepared, destinations, priority, (lambda: None) if on_device else finish)
         self._calls.leave_behind(handle, deferred)
         return self._deliveries.add(handle, finish) if on_device else handle
 
