@@ -133,6 +133,11 @@ _BY_NAME: Mapping[str, type[KVStoreError]] = {
 }
 
 
+def is_aborted(error: Exception | None) -> bool:
+    """Whether all ranks raise this error and discard the same round, so that they may continue with the next step."""
+    return isinstance(error, KVStoreError) and error.round is not None
+
+
 def to_wire(error: BaseException) -> tuple[str, str, dict[str, Fact]]:
     """Return (class name, message, details). Any other type of exception is sent as ServerError."""
     if isinstance(error, KVStoreError):

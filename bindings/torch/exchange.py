@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 from kvstore.bindings.torch.parameters import Parameters, refused
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
-from kvstore.bindings.torch.store import BindingKeys, skips_step
+from kvstore.bindings.torch.store import BindingKeys
 from kvstore.bindings.torch.weight_sync import WeightSync
-from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, is_aborted
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle, without_frames
 from kvstore.runtime.interrupts import held
@@ -147,7 +147,7 @@ class GradientExchange:
                 self._forget()  # the program has assigned further gradients since backward
             self._send_rest()
             if errors := self._wait():
-                fatal = [error for error in errors if not skips_step(error)]
+                fatal = [error for error in errors if not is_aborted(error)]
                 if self._keys.store.num_workers == 1 or not fatal:  # all ranks are at the same step, and may continue
                     self._forget()
                 raise _explained([*fatal, *errors][0])
@@ -173,7 +173,7 @@ class GradientExchange:
         errors = self._wait()
         self._forget()
         for error in errors:
-            if not skips_step(error):
+            if not is_aborted(error):
                 raise _explained(error)
         if self._flags is not None and not errors:  # the other ranks have completed this exchange
             self._flags.after_round()

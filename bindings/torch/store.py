@@ -22,7 +22,7 @@ from kvstore.bindings.torch.staging import all_reduce
 from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
 from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_hierarchy
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ConfigError, KVStoreError, NotSupportedError
+from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
 from kvstore.launchers.process_group import node_name
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
@@ -244,7 +244,7 @@ class BindingKeys:
             else:
                 handle = self.store.pushpull_async([*pushed], [*pushed.values()], out=outs, priority=priority)
         except KVStoreError as error:
-            if not skips_step(error):
+            if not is_aborted(error):
                 self._failure = error
             raise
         handle.observe(self._note_failure)
@@ -272,7 +272,7 @@ class BindingKeys:
         try:
             handle.wait(0)
         except KVStoreError as error:
-            if not skips_step(error):
+            if not is_aborted(error):
                 self._failure = error
         except Exception as error:  # writing the sums failed, to a device for example
             self._failure = KVStoreError(f"{handle.what} failed: {type(error).__name__}: {error}")
@@ -296,11 +296,6 @@ def check_settings(store: KVStore, binding: str, compression: Compression | None
     """Raise MismatchError on all ranks, with names and values, unless they all create a binding with these settings."""
     params = None if compression is None else params_to_strings(parse_params(compression))
     store.group.check_settings(binding, {"compression_params": params, **settings})
-
-
-def skips_step(error: Exception) -> bool:
-    """Whether all ranks raise this error and skip the same step, so that they may continue with the next."""
-    return isinstance(error, KVStoreError) and error.round is not None
 
 
 def open_store(kvstore: Store, *, for_sums: bool = False) -> KVStore:

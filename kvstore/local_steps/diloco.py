@@ -35,7 +35,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError, KVStoreError
+from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.arrays import flatten, validate, write
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.catch_up import CatchUp
@@ -43,7 +43,6 @@ from kvstore.local_steps.fragment import Fragment
 from kvstore.local_steps.outer import Merge, outer_optimizer
 from kvstore.local_steps.ownership import check_owner, take_over
 from kvstore.local_steps.partition import Partition
-from kvstore.local_steps.round import is_aborted
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     aliased,

@@ -19,9 +19,9 @@ from typing import Any
 
 import numpy as np
 
-from kvstore.errors import KVStoreError, NonFiniteError
+from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
-from kvstore.local_steps.round import Round, is_aborted
+from kvstore.local_steps.round import Round
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from kvstore.errors import is_aborted
 from kvstore.local_steps.arrays import broadcast, checksum
 from kvstore.local_steps.fragment import Fragment
-from kvstore.local_steps.round import is_aborted
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.store import KVStore

@@ -57,8 +57,3 @@ class Round:
         if self.borrowed:
             self.sent = {key: array.copy() for key, array in self.sent.items()}
             self.borrowed = False
-
-
-def is_aborted(error: KVStoreError | None) -> bool:
-    """Return whether an error means that all ranks discard the round."""
-    return error is not None and error.round is not None

@@ -27,10 +27,9 @@ from kvstore.bindings.torch.store import (
     check_settings,
     open_store,
     propagating,
-    skips_step,
 )
 from kvstore.bindings.torch.weight_sync import WeightSync
-from kvstore.errors import ConfigError, KVStoreError
+from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from torch import Tensor, nn
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
@@ -107,7 +106,7 @@ class Stepping:
                 try:
                     self.optimizer.step()
                 except KVStoreError as error:
-                    if not skips_step(error):
+                    if not is_aborted(error):
                         raise
         self.exchange.restart()
 
