@@ -44,16 +44,6 @@ class KnownSlot:
     gone: Gone | None = None
 
     @property
-    def state(self) -> SlotState:
-        if self.gone is None:
-            return SlotState.ACTIVE
-        if self.gone.vacant:
-            return SlotState.VACANT
-        if self.gone.lost:
-            return SlotState.LOST
-        return SlotState.LEFT
-
-    @property
     def in_rounds(self) -> bool:
         return self.gone is None and self.has_entered
 

@@ -133,7 +133,6 @@ class Slot:
             age=self.silence,
             exit_code=self.exit_code,
             incarnation=self.incarnation,
-            replaced=self.replaced,
             vacant=self.state is SlotState.VACANT,
         )
 

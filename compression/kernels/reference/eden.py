@@ -49,9 +49,6 @@ def bounds_of(levels: Array) -> Array:
     return (levels[1:] + levels[:-1]) / np.float32(2)
 
 
-BOUNDS = {bits: bounds_of(levels) for bits, levels in LEVELS.items()}
-
-
 @cache
 def largest_scale(bits: int, block: int) -> float:
     """Return the largest scale with which no decoded value can overflow float32."""

@@ -21,7 +21,7 @@ from kvstore.shared_types import (
 class Gone(Entry, frozen=True):
     """A process that is out: it was `lost`, `age` seconds after its last heartbeat, or it closed in good order.
 
-    `incarnation`: how many processes had this rank before it. `replaced`: a launcher is starting a replacement.
+    `incarnation`: how many processes had this rank before it.
     `vacant`: in an elastic job, the rank was never taken, or was given up; that counts as `lost`, but is no failure.
     """
 
@@ -31,7 +31,6 @@ class Gone(Entry, frozen=True):
     age: float = 0.0
     exit_code: int | None = None
     incarnation: Count = 0
-    replaced: bool = False
     vacant: bool = False
 
 

@@ -12,7 +12,7 @@ import pytest
 from kvstore.compression.codec import Context, Payload
 from kvstore.compression.codecs.eden import Drive, DriveParams, Eden, EdenParams
 from kvstore.compression.kernels.philox import Purpose, stream_key
-from kvstore.compression.kernels.reference.eden import BOUNDS, LEVELS
+from kvstore.compression.kernels.reference.eden import LEVELS, bounds_of
 from kvstore.compression.registry import parse_params
 from kvstore.errors import ParameterError, PayloadError
 
@@ -26,7 +26,7 @@ def decoded(codec: Eden, x: Any, ctx: Context) -> Any:
 
 def distortion(bits: int) -> float:
     """E (z - level(z))^2 for z from N(0, 1): 1 - E level(z)^2, since each level is the mean of its interval."""
-    edges = [0.0, *BOUNDS[bits].tolist(), math.inf]
+    edges = [0.0, *bounds_of(LEVELS[bits]).tolist(), math.inf]
     shares = [math.erf(high / math.sqrt(2)) - math.erf(low / math.sqrt(2)) for low, high in pairwise(edges)]
     levels: list[float] = LEVELS[bits].tolist()
     return 1 - sum(share * level * level for share, level in zip(shares, levels, strict=True))
@@ -120,7 +120,7 @@ def test_errors_of_workers_average_out() -> None:
 def test_levels_are_their_intervals_means() -> None:
     z = np.abs(np.random.default_rng(5).standard_normal(1_000_000))
     for bits, levels in LEVELS.items():
-        place = np.searchsorted(BOUNDS[bits], z)
+        place = np.searchsorted(bounds_of(LEVELS[bits]), z)
         assert np.allclose([z[place == i].mean() for i in range(len(levels))], levels, atol=0.01)
 
 

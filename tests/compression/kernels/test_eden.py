@@ -34,8 +34,8 @@ def test_a_block_is_signs_transform_and_levels(rng: np.random.Generator) -> None
     y = eden.transform((np.where(negative, -x, x) / np.linalg.norm(x)).reshape(1, -1))[0]
     for e in range(64):
         assert codes[e % 2] >> (e // 2) & 1 == (y[e] < 0)
-        assert codes[2 + e % 2] >> (e // 2) & 1 == (abs(y[e]) >= eden.BOUNDS[2][0])
-    level = np.where(y < 0, -1, 1) * eden.LEVELS[2][(np.abs(y) >= eden.BOUNDS[2][0]).astype(int)]
+        assert codes[2 + e % 2] >> (e // 2) & 1 == (abs(y[e]) >= eden.bounds_of(eden.LEVELS[2])[0])
+    level = np.where(y < 0, -1, 1) * eden.LEVELS[2][(np.abs(y) >= eden.bounds_of(eden.LEVELS[2])[0]).astype(int)]
     assert scales[0] == pytest.approx(np.linalg.norm(x) / (y @ level), rel=1e-5)
     out = np.ones(64, np.float32)
     eden.decode(scales, codes, KEY, 1, width, bits, True, out)

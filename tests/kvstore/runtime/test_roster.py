@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from kvstore.network.messages import Gone, Replacement, Roster
-from kvstore.runtime.roster import KnownSlot, RosterCopy, SlotState
+from kvstore.runtime.roster import KnownSlot, RosterCopy
 from kvstore.shared_types import Role
 
 FIRST_LOST = Gone(Role.WORKER, 0, lost=True)
@@ -46,9 +46,9 @@ def test_only_the_scheduler_changes_the_details_of_a_departure() -> None:
     copy = RosterCopy()
     copy.follow(Roster(gone=[Gone(Role.WORKER, 0, lost=False)]))
     copy.note_gone(FIRST_LOST)
-    assert copy.worker(0).state is SlotState.LEFT
+    assert copy.gone() == [Gone(Role.WORKER, 0, lost=False)]
     assert copy.follow(Roster(gone=[Gone(Role.WORKER, 0, lost=True, vacant=True)])) == []
-    assert (copy.worker(0).state, copy.num_dead()) == (SlotState.VACANT, 0)
+    assert (copy.gone(), copy.num_dead()) == ([Gone(Role.WORKER, 0, lost=True, vacant=True)], 0)
 
 
 def test_the_copy_can_be_sent_back() -> None:

@@ -65,7 +65,12 @@ def test_the_status_and_other_processes_see_the_same_state(state: str) -> None:
     table, copy = table_in(state), RosterCopy()
     for gone in table.gone():
         copy.note_gone(gone)
-    assert table.workers[0].status(0.0).state == copy.worker(0).state == state.replace("reconnecting", "active")
+    assert table.workers[0].status(0.0).state == state.replace("reconnecting", "active")
+    gone = copy.worker(0).gone
+    if state in ("active", "reconnecting"):
+        assert gone is None
+    else:
+        assert gone is not None and (gone.lost, gone.vacant) == (state != "left", state == "vacant")
 
 
 def test_a_replacement_inherits_nothing_but_the_rank() -> None:
@@ -74,7 +79,8 @@ def test_a_replacement_inherits_nothing_but_the_rank() -> None:
     table.occupy(slot, Event.ADMIT, process("first", 0, 0.0), 0.0)
     slot.has_entered, slot.report, slot.exit_code, slot.replaced, slot.failed = True, Report(round=3), 1, True, True
     table.apply(slot, Event.LOSE, 2.0)
-    assert table.gone() == [Gone(Role.WORKER, 0, lost=True, age=2.0, exit_code=1, replaced=True)]
+    assert table.gone() == [Gone(Role.WORKER, 0, lost=True, age=2.0, exit_code=1)]
+    assert slot.replaced
 
     table.occupy(slot, Event.REPLACE, process("second", 0, 3.0), 3.0)
     assert (table.of_node("first"), table.of_node("second")) == (None, slot)
