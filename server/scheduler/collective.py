@@ -202,7 +202,7 @@ class Collective:
                 gathering.calls = {rank: call for rank, call in gathering.calls.items() if rank in live}
             if not gathering.calls:
                 del self._gatherings[gathering.name]
-        return self._settle_decided()
+        return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
     def extend(self, now: float) -> None:
         """Restart the callers' timeouts, because a transfer has made progress or a worker is busy."""
@@ -242,9 +242,6 @@ class Collective:
             if values.frames == [request.value.encode()]:
                 return values
         return recorded[-1]
-
-    def _settle_decided(self) -> list[Answer]:
-        return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
     def _settle_if_decided(self, gathering: _Gathering) -> list[Answer]:
         error = self._obstacle(gathering)

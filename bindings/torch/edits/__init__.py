@@ -12,8 +12,8 @@ The bindings act on the findings in `local_steps/edit_observer.py`, `weight_sync
 """
 
 from kvstore.bindings.torch.edits.detector import Edits, check_switch
-from kvstore.bindings.torch.edits.fingerprints import fingerprint, norms
+from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint, norms
 from kvstore.bindings.torch.edits.frozen import FrozenEdits
 from kvstore.bindings.torch.edits.hooks import StepHooks
 
-__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "fingerprint", "norms"]
+__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "checksum", "fingerprint", "norms"]

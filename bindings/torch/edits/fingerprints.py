@@ -6,6 +6,7 @@ distance between two fingerprints estimates that between the tensors.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from functools import cache
 
@@ -30,6 +31,11 @@ def fingerprint(tensor: Tensor) -> Tensor:
     # With `out`, autocast leaves the precision alone.
     products = [torch.mv(part.to(dtype), probe, out=probe.new_empty(len(part))) for part in parts]
     return torch.cat([*products, flat[whole:].to(dtype)])
+
+
+def checksum(tensor: Tensor) -> int:
+    """Return a checksum of the fingerprint."""
+    return zlib.crc32(fingerprint(tensor).cpu().numpy().data)
 
 
 def norms(tensors: Sequence[Tensor]) -> list[float]:

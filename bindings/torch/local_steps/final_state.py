@@ -6,19 +6,13 @@ data, and so do some frozen parameters, such as an EMA teacher's.
 
 from __future__ import annotations
 
-import logging
-import zlib
-from collections.abc import Mapping
-
 import torch
 from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
-from kvstore.bindings.torch.edits import fingerprint
+from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.parameters import Parameters, has_elements
 from kvstore.errors import OperationTimeoutError
 from kvstore.store import KVStore
-
-log = logging.getLogger("kvstore")
 
 
 class FinalState:
@@ -47,7 +41,7 @@ class FinalState:
 
     def _modified_on_any_worker(self) -> list[str]:
         checksums = self._checksum_frozen()
-        own = [name for name, checksum in checksums.items() if checksum != self._frozen_checksums.get(name)]
+        own = [name for name in checksums if checksums[name] != self._frozen_checksums.get(name)]
         try:
             # The first collective of `finish`. The later ones do not wait for a worker that misses its deadline.
             by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
@@ -65,13 +59,5 @@ class FinalState:
         checksums = {}
         for name, tensor in self._parameters.frozen.items():
             if isinstance(tensor, torch.nn.Parameter) and has_elements(tensor):
-                checksums[name] = zlib.crc32(fingerprint(tensor).cpu().numpy().data)
+                checksums[name] = checksum(tensor)
         return checksums
-
-
-def equalize_frozen(store: KVStore, tensors: Mapping[str, torch.Tensor]) -> None:
-    """Give all workers rank 0's values, and warn if they differed. All call it with the same names."""
-    differed = equalize_workers(store, tensors, "edited frozen parameters", unknown_to_joiners=tensors)
-    if differed and store.rank == 0:
-        text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
-        log.warning(text, next(iter(tensors)))

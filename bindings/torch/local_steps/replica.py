@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
@@ -13,7 +12,7 @@ import numpy as np
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.edits import fingerprint
+from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import ConfigError
 from kvstore.group.group import Gathered, Group
@@ -121,7 +120,7 @@ class Replica(Group):
 
     def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
         """Give all processes the mean of each tensor whose values differ, in place. Return whether there is one."""
-        by_process = self.run_on_all_ranks(lambda: [_checksum(tensor) for tensor in tensors])
+        by_process = self.run_on_all_ranks(lambda: [checksum(tensor) for tensor in tensors])
         differing = []
         for index, tensor in enumerate(tensors):
             if len({checksums[index] for checksums in by_process}) > 1:
@@ -134,10 +133,6 @@ class Replica(Group):
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group
-
-
-def _checksum(tensor: torch.Tensor) -> int:
-    return zlib.crc32(fingerprint(tensor).cpu().numpy().data)
 
 
 def _as_text(value: object) -> str:

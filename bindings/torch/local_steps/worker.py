@@ -12,10 +12,11 @@ from weakref import WeakKeyDictionary
 import msgspec
 import numpy as np
 
+from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
-from kvstore.bindings.torch.local_steps.final_state import FinalState, equalize_frozen
+from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
@@ -211,7 +212,10 @@ class Worker:
     def equalize_frozen(self, names: Iterable[str]) -> None:
         """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
         tensors = {name: self._parameters.frozen[name] for name in names}
-        equalize_frozen(self.kvstore, tensors)
+        differed = equalize_workers(self.kvstore, tensors, "edited frozen parameters", unknown_to_joiners=tensors)
+        if differed and self.kvstore.rank == 0:
+            text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
+            log.warning(text, next(iter(tensors)))
         self._written.update(tensors)
 
     def set_weights(self, names: Iterable[str]) -> None:
