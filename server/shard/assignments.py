@@ -84,7 +84,7 @@ class Assignments:
             if old.epoch == entry.epoch - 1 and updates.rounds_until(old, entry.round) > 0:
                 error = updates.why_never(old)
                 if error is not None:
-                    raise error
+                    raise error.fresh()
                 return False
         stored = self._keys.stored.get(entry.key)
         if stored is not None and entry.epoch < stored.latest_epoch:

@@ -122,7 +122,7 @@ class PushPull:
         updates, chunk = found
         error = updates.why_aborted(chunk, rank, entry.report_aborts_after, entry.round)
         if error is not None:
-            raise error
+            raise error.fresh()  # a raised error that a local variable holds would keep the frames alive
         if not updates.can_answer(chunk, rank, entry.round):
             return partial(self._timeout_error, message, entry)
         chunk.seen[rank] = chunk.step

@@ -212,7 +212,7 @@ class Shard:
                 found = True
                 error = self._keys.updates[chunk.key].why_never(chunk)
                 if error is not None:
-                    raise error
+                    raise error.fresh()
         return found
 
     def _set_compression(self, message: messages.SetCompression) -> None:

@@ -81,7 +81,7 @@ class SyncUpdates(Updates):
             return True
         error = self.why_never(chunk)
         if error is not None:
-            raise error
+            raise error.fresh()
         return False
 
     def waiting_text(self, chunk: StoredChunk, rank: int, number: int) -> str:

@@ -128,6 +128,8 @@ def test_survivors_learn_who_died_from_heartbeats(by_hand: Any, role: str, rank:
 
 
 def die_within_a_step() -> Any:
+    import signal
+
     kv = kvstore.create("dist_sync")
     ones = [np.ones(500, np.float32)] * 2
     kv.init(["a", "b"], ones)
@@ -136,6 +138,8 @@ def die_within_a_step() -> Any:
         kv.push_async("a", ones[0]).wait()  # returns when the servers have it
         os.kill(os.getpid(), signal.SIGKILL)
     error = caught(kv.pushpull, ["a", "b"], ones)
+    tell(f"failed {kv.rank}")
+    wait_for(f"failed {1 - kv.rank}")  # a save completes the round, which a slower worker would then pull
     kv.save(FOLDER / "state")
     return error[0]
 
