@@ -38,6 +38,10 @@ def test_what_is_no_journal_is_refused(text: bytes, tmp_path: Path) -> None:
         read_journal(tmp_path / "journal")
 
 
+def test_stored_journal_of_version_3_opens() -> None:
+    assert read_journal(Path(__file__).with_name("journal_v3.json")) == JOURNAL
+
+
 def test_journal_of_a_later_version_is_refused(tmp_path: Path) -> None:
     (tmp_path / "journal").write_bytes(msgspec.json.encode(JOURNAL).replace(b'"version":3', b'"version":4'))
     with pytest.raises(CheckpointError, match=r"is not a valid gossip journal.*version"):
