@@ -454,10 +454,11 @@ def test_in_a_resumed_job_the_step_of_another_trainer_is_no_edit(make_job, tmp_p
             net[0].weight.sum().backward()
             for trainer in trainers:
                 trainer.step()
-        wait_for_snapshot(store)
+            wait_for_snapshot(store)
         return (start - net[0].weight).mean().item()
 
     make_job(2, 1, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(partial(train, steps=6))
+    caplog.clear()
     moved = make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(partial(train, steps=2))
     assert moved == pytest.approx([0.2, 0.2], abs=1e-6)
     assert warnings_in(caplog) == []
