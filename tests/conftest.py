@@ -78,6 +78,14 @@ def _seed_global_generators(request: pytest.FixtureRequest) -> None:
         torch.default_generator.manual_seed(int(os.environ[SEED]))
 
 
+@pytest.fixture(autouse=True)
+def _forget_global_optimizer_hooks() -> Iterator[None]:
+    """A `LocalSteps` without `optimizer` observes all optimizers until it is freed, which may be many tests later."""
+    yield
+    if discovery := sys.modules.get("kvstore.compat.discovery"):
+        discovery._ACTIVE_HOOKS.clear()
+
+
 @pytest.fixture(scope="session")
 def preloaded() -> list[str]:
     """The command that runs a program in Python with PyTorch loaded, for the price of one import for all of them."""
