@@ -44,7 +44,9 @@ from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held
 from kvstore.runtime.member import Member
-from kvstore.shared_types import Key
+from kvstore.runtime.roster import SlotState
+from kvstore.runtime.state_machine import SCHEDULER
+from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
@@ -441,9 +443,15 @@ class DistStore(KVStore):
         return self._member.job
 
     @property
-    def needs_all_workers(self) -> bool:
-        """Whether every round sums the pushes of all ranks: it is synchronous, and no worker can be lost or added."""
-        return self._sync and not self._member.min_workers
+    def original_workers(self) -> list[int]:
+        """The ranks that are still held by the processes that began the job."""
+        return [rank for rank in self.workers if self._member.roster.worker(rank).incarnation == 0]
+
+    def hosts_of_workers(self) -> dict[int, str]:
+        """Ask the scheduler for the host name of each live worker, by rank. No other worker takes part."""
+        processes = self._settings.status(SCHEDULER).processes
+        workers = [process for process in processes if process.role is Role.WORKER]
+        return {worker.rank: worker.host for worker in workers if worker.state == SlotState.ACTIVE}
 
     @property
     def timeout(self) -> float:

@@ -14,7 +14,8 @@ class MachineSum:
 
     One worker of a machine pushes the sum of its `workers` gradients. The others push with `workers=0`: they send and
     receive no values, and their `array` only describes the key. Their call still ends with the round, or fails with it.
-    Servers abort a round in which the `workers` of all pushes do not add up to the number of pushes.
+    Servers abort a round in which the `workers` of all pushes do not add up to the number of pushes. In a job that
+    continues without lost workers, they take the mean over the gradients that have arrived instead.
     """
 
     array: Any

@@ -63,6 +63,8 @@ class Aggregate(Attendance):
         self._held: dict[int, Encoded] = {}
         """Pushes by rank that are not in the sum yet."""
         self._empty: set[int] = set()
+        self._elements = 0
+        """The size of the chunk, if a push is empty."""
         self._sum: Array | None = None
         self._owned = False
         """The sum is memory of our own, which may be written."""
@@ -95,8 +97,9 @@ class Aggregate(Attendance):
                 self._fold([self._held.pop(held.context.rank)])
             self._next = rank
 
-    def add_empty(self, rank: int) -> None:
-        """Count in a worker whose gradient is part of another worker's push."""
+    def add_empty(self, rank: int, elements: int) -> None:
+        """Count in a worker whose gradient, of so many `elements`, is part of another worker's push."""
+        self._elements = elements
         self.ranks.add(rank)
         self._empty.add(rank)
         self.missing_gradients += 1
@@ -128,7 +131,8 @@ class Aggregate(Attendance):
         for part in (self.increments, self.whole_key.shared_sum[self._span] if self.whole_key else None):
             if part is not None:
                 self._sum, self._owned = (part, False) if self._sum is None else (np.add(self._sum, part), True)
-        assert self._sum is not None
+        if self._sum is None:  # all pushes are empty: the workers that were to push the machines' sums were lost
+            self._sum, self._owned = np.zeros(self._elements, self._dtype), True
         if writable:
             self._make_writable()
         return self._sum
@@ -136,10 +140,10 @@ class Aggregate(Attendance):
     def senders(self) -> int | Array:
         """After `finish`, return how many workers sent each element, at least 1; one number if all sent everything."""
         if not self._sent_indices:
-            return len(self.ranks)
+            return max(self.gradients, 1)
         assert self._sum is not None
         counts = np.bincount(np.concatenate([*self._sent_indices.values()]), minlength=self._sum.size)
-        counts += len(self.ranks) - len(self._sent_indices)
+        counts += self.gradients - len(self._sent_indices)
         return np.maximum(counts, 1, out=counts)
 
     @cached_property

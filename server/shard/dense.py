@@ -36,7 +36,7 @@ class DenseChunk(StoredChunk):
     ) -> None:
         own_round = rounds[self]
         if not entry.workers:
-            own_round.add_empty(rank)
+            own_round.add_empty(rank, self.size)
             return
         elements = self.size
         if entry.whole:

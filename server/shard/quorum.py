@@ -18,7 +18,7 @@ A complete round is then applied or aborted (`Attendance.verdict`):
     was refused, by its worker or by the server             the round is aborted
     is a non-finite pseudo-gradient                         it is left out; if too few are finite, the round is aborted
     dwarfs more than half of the round's pseudo-gradients   it is left out
-    is empty, and no machine's sum contains its gradient    the round is aborted
+    is empty, and no machine's sum contains its gradient    the round is aborted; with `min_workers` it is left out
 
 Servers need not agree on who was late: each chunk has one server, and all workers copy that server's result. They do
 agree on outliers, because every chunk of a round carries the same magnitudes.
@@ -182,7 +182,8 @@ class Attendance:
         ranks: the workers that have pushed.
         refused: the workers whose push was refused, and why.
         absent: the workers that the round does without.
-        missing_gradients: how many more pushes there are than gradients in them. 0 in a valid round.
+        missing_gradients: how many more pushes there are than gradients in them. It is 0 unless a worker was lost
+            during the sum within its machine, and negative if that worker's gradient has arrived but not its push.
         screen: the magnitudes of the pushes, if they carry any.
     """
 
@@ -197,6 +198,11 @@ class Attendance:
     def settled(self) -> set[int]:
         """The ranks whose push is here, or will not come."""
         return self.ranks | self.refused.keys() | self.absent
+
+    @property
+    def gradients(self) -> int:
+        """How many workers' gradients the pushes contain."""
+        return len(self.ranks) - self.missing_gradients
 
     @property
     def error(self) -> KVStoreError | None:
@@ -218,18 +224,16 @@ class Attendance:
             self.screen = Screen(num_workers)
         return self.screen
 
-    def verdict(self, key: Key, number: int) -> Verdict:
-        """Decide on the complete round."""
+    def verdict(self, key: Key, number: int, tolerates_loss: bool) -> Verdict:
+        """Decide on the complete round. `tolerates_loss`: the job continues without lost workers."""
         if self.refused:
             return Verdict(self.error)
         if self.screen is not None and self.screen.error is not None:
             return Verdict(self.screen.error)
-        if self.missing_gradients:
-            pushes = len(self.ranks)
+        if self.missing_gradients and not tolerates_loss:
             text = (
-                f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of "
-                f"{pushes - self.missing_gradients} workers instead of {pushes}, because the sum within a machine was "
-                "interrupted"
+                f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of {self.gradients} "
+                f"workers instead of {len(self.ranks)}, because the sum within a machine was interrupted"
             )
             return Verdict(KVStoreError(text, key=key))
         if self.screen is not None:

@@ -58,10 +58,11 @@ class SyncUpdates(Updates):
         total = complete.finish(writable=rule is not None or stored.average)
         if rule is not None and rule.mean:
             return _divided(total, complete.senders())
+        gradients = max(complete.gradients, 1)  # without any, the total is zero
         if stored.average:
-            return _divided(total, len(complete.ranks))
-        if stored.extrapolated and len(complete.ranks) < self._quorum.num_workers:
-            factor = self._quorum.num_workers / len(complete.ranks)
+            return _divided(total, gradients)
+        if stored.extrapolated and gradients != self._quorum.num_workers:
+            factor = self._quorum.num_workers / gradients
             return (total * factor).astype(total.dtype, copy=False)
         return total
 

@@ -153,7 +153,7 @@ class Updates(ABC):
         if complete.total is not None:
             return complete.total
         complete.increments = chunk.increments.pop(owner, None)
-        error, left_out = complete.verdict(key, number)
+        error, left_out = complete.verdict(key, number, tolerates_loss=self._quorum.min_workers > 0)
         if left_out:
             complete.leave_out(left_out)
             chunk.left_out[number] = left_out

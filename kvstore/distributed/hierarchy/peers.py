@@ -3,6 +3,9 @@
 Each worker listens on a name in Linux's abstract namespace, made of the job and its rank. It then dials the ranks that
 `Group.find_hosts` places on its machine. Containers may share a machine's name but not that namespace, so a rank that
 does not answer counts as one of another machine. Only processes of the same user are accepted.
+
+A worker may be lost after some of its peers have dialed it. So all workers then report whom they have reached, and a
+machine consists of the workers that all of its workers have reached.
 """
 
 from __future__ import annotations
@@ -77,6 +80,11 @@ class Peers:
         with self._changed:
             return round in self._inbox[peer, key] or peer in self._ended
 
+    def ended(self) -> set[int]:
+        """Return the peers from which nothing more will arrive."""
+        with self._changed:
+            return set(self._ended)
+
     def take(self, peer: int, key: Key, round: int) -> Message:
         """Return a message, and drop those of earlier rounds. It is empty if it has not arrived."""
         with self._changed:
@@ -147,11 +155,12 @@ class Peers:
 def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | None:
     """Connect the workers of the job that pass the same `machine`. Return None if that is this one alone, or all.
 
-    Every worker calls it. Raises as `Group.find_hosts`, and JoinError if a peer does not connect in time.
+    Every worker calls it. Raises as `Group.all_gather`, and JoinError if the sockets fail.
     """
     rank = group.rank
     if not hasattr(socket, "SO_PEERCRED"):  # abstract names, too, exist only on Linux
-        group.find_hosts(machine)  # the other workers wait for this call
+        group.find_hosts(machine)  # the other workers wait for these calls
+        _agree_on_peers(group, [])
         return None
     prefix = f"\0gradkv-{hashlib.sha256(job.encode()).hexdigest()[:32]}-"
     with socket.socket(socket.AF_UNIX) as listener, contextlib.ExitStack() as unless_used:
@@ -169,13 +178,15 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
                 dialed = _dial(f"{prefix}{peer}", rank, timeout)
                 if dialed is not None:
                     outgoing[peer] = unless_used.enter_context(dialed)
+            peers, live_workers = _agree_on_peers(group, outgoing)
             incoming: dict[int, socket.socket] = {}
-            while outgoing.keys() - incoming.keys():
+            while peers - incoming.keys():  # they have all dialed by now
                 connection = unless_used.enter_context(listener.accept()[0])
-                if _is_own_user(connection):
-                    connection.settimeout(timeout)
-                    incoming[_received_number(connection)] = connection
-                    connection.settimeout(None)
+                with contextlib.suppress(ConnectionError):  # a worker that was lost while it dialed
+                    if _is_own_user(connection):
+                        connection.settimeout(timeout)
+                        incoming[_received_number(connection)] = connection
+                        connection.settimeout(None)
         except KVStoreError:  # some are OSErrors too
             raise
         except OSError as error:
@@ -184,10 +195,24 @@ def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | Non
                 "each worker exchanges its own gradients with the servers",
                 rank=rank,
             ) from error
-        if len(outgoing) in (0, group.size - 1):
+        if len(peers) in (0, live_workers - 1):
             return None
+        for connections in (outgoing, incoming):
+            for lost in connections.keys() - peers:
+                connections.pop(lost).close()
         unless_used.pop_all()
     return Peers(rank, outgoing, incoming)
+
+
+def _agree_on_peers(group: Group, reached: Iterable[int]) -> tuple[set[int], int]:
+    """Return the other workers of this machine, given those that this one has dialed, and the job's live workers."""
+    own = {group.rank, *reached}
+    reached_by = group.all_gather(sorted(own), "the workers of each machine", set[int])
+    members = own & reached_by.keys()
+    members = members.intersection(*(reached_by[rank] for rank in members))
+    if group.rank not in members:
+        return set(), len(reached_by)
+    return members - {group.rank}, len(reached_by)
 
 
 def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
@@ -197,12 +222,12 @@ def _dial(address: str, rank: int, timeout: float) -> socket.socket | None:
         connection.settimeout(timeout)
         try:
             connection.connect(address)
-        except ConnectionRefusedError:
+            if not _is_own_user(connection):
+                return None
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+            connection.sendall(_NUMBER.pack(rank), socket.MSG_NOSIGNAL)
+        except ConnectionError:
             return None
-        if not _is_own_user(connection):
-            return None
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-        connection.sendall(_NUMBER.pack(rank))
         connection.settimeout(None)
         unless_used.pop_all()
         return connection

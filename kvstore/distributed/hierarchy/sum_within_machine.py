@@ -13,12 +13,24 @@ Each key has one owner on each machine. Say that ranks 0 and 1 share a machine, 
 Every rank remains a worker of the store, with a push and a pull of each key in each round. So the servers notice lost
 and late workers, abort rounds and time checkpoints as in any job, and machines need not agree on owners or sizes.
 
+A job with `min_workers` continues without a lost worker. Each push says how many gradients it contains, and the servers
+take the mean over those. So the remaining workers need not agree on when the loss happened:
+
+    the lost worker    in the round in flight                                 in later rounds
+    owns the key       the others pull the result. It lacks their gradients   each exchanges its own gradient
+                       unless the owner had pushed them
+    does not own it    the owner pushes the sum of the gradients that it has  the same
+
+A replacement worker exchanges its own gradients, as if it had a machine to itself.
+
 A call never waits for a peer, since ranks may produce their gradients in different orders. Its later steps run in
 `advance`, in the thread of a caller, which may use a device. Only results are passed on by the store's thread.
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import math
 import os
 import threading
@@ -35,14 +47,16 @@ from kvstore.compression.conversions import saturated
 from kvstore.compression.registry import codec_class
 from kvstore.distributed.hierarchy.peers import Peers, connect
 from kvstore.distributed.store import DistStore
-from kvstore.errors import KVStoreError, OperationTimeoutError, PeerLostError
+from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held, interruptible
-from kvstore.shared_types import Failure, Key, Role
+from kvstore.shared_types import Failure, Key
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import host_view, sum_in_order, write_into
 from kvstore.values.dtypes import NDArray
 from kvstore.values.machine_sum import MachineSum
+
+log = logging.getLogger("kvstore")
 
 POLL_SECONDS = 0.2
 """How often a waiting caller checks deadlines and the job's membership."""
@@ -57,14 +71,29 @@ def find_hierarchy(store: DistStore, machine: str) -> Hierarchy | None:
     """Connect the workers that pass the same `machine` on this host. Every worker calls it at the same point.
 
     Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
-    machine, has no rounds, or continues without lost workers.
+    machine or has no rounds, or it has joined the running job.
     """
-    if store.num_workers < 3 or not store.needs_all_workers:
+    if store.num_workers < 3 or store.type.endswith("_async"):
+        return None
+    if store.replaces:
+        _warn_if_machine_is_shared(store)
         return None
     peers = connect(store.group, store.job_id, machine, store.timeout)
     if peers is None:
         return None
     return Hierarchy(store, peers)
+
+
+def _warn_if_machine_is_shared(store: DistStore) -> None:
+    """Warn if a worker that has joined the running job adds to the traffic of its machine."""
+    hosts = store.hosts_of_workers()
+    neighbors = [rank for rank, host in hosts.items() if host == hosts.get(store.rank)]
+    if 1 < len(neighbors) < len(hosts):
+        log.warning(
+            "rank %d has joined the running job, so it cannot take part in the sum within its machine, and sends a "
+            "whole gradient of its own. To send one gradient per machine again, restart the job from its checkpoint",
+            store.rank,
+        )
 
 
 class Hierarchy:
@@ -80,6 +109,7 @@ class Hierarchy:
         self._rounds: Counter[Key] = Counter()
         self._lock = threading.RLock()
         self._running: list[Reduction] = []
+        self._has_warned = False
 
     def assign(self, sizes: Mapping[Key, int]) -> None:
         """Give each new key to the worker that owns the fewest elements so far."""
@@ -89,11 +119,20 @@ class Hierarchy:
                 self._owned_elements[owner] += elements
 
     def covers(self, key: Key) -> bool:
-        """Whether a key has an owner. Not under a codec such as ef21, whose state on the servers is for each worker."""
-        if key not in self._owners:
+        """Whether a key has a live owner. Not under a codec such as ef21, whose state on the servers is per worker."""
+        gone = self._peers.ended()
+        if key not in self._owners or self._owners[key] in gone:
             return False
         params = self._store.compression_of(key)
-        return params is None or not codec_class(params.type).accumulates
+        if params is not None and codec_class(params.type).accumulates:
+            self._warn_once(
+                f"compression {params.type!r} keeps state for each worker, so the workers of rank {self._rank}'s "
+                "machine cannot sum their gradients first, and each sends its own. To send one gradient per machine, "
+                "choose another codec, such as 'auto'",
+                gone,
+            )
+            return False
+        return True
 
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
         """Like `pushpull_async`. Values of keys that it `covers`, and all outs, must be in host memory."""
@@ -126,7 +165,7 @@ class Hierarchy:
         with held():
             while True:
                 changes = self._peers.changes
-                self._peers.disconnect(set(self._others).difference(store.workers))
+                self._peers.disconnect(set(self._others).difference(store.original_workers))
                 self.advance()
                 now = time.monotonic()
                 if reduction.done() or now >= end:
@@ -143,6 +182,21 @@ class Hierarchy:
         with held(), self._lock:
             reduction.steps.close()
             reduction.fail(error)
+
+    def _warn_once(self, text: str, gone: set[int]) -> None:
+        """Of the machine's ranks that are not `gone`, only the lowest warns."""
+        if not self._has_warned and self._rank == min(set(self._peers.ranks) - gone):
+            self._has_warned = True
+            log.warning("%s", text)
+
+    def _warn_of_lost_owners(self, gone: set[int]) -> None:
+        """Warn after a round without these peers, if several workers of the machine now send the same keys."""
+        if gone and len(self._peers.ranks) - len(gone) > 1:
+            self._warn_once(
+                f"worker {min(gone)} is gone, so the other workers of its machine each send their own gradients of the "
+                "keys that it summed. To send one gradient per machine again, restart the job from its checkpoint",
+                gone,
+            )
 
     def _timed_out(self, awaited: set[int], seconds: float) -> OperationTimeoutError:
         return OperationTimeoutError(
@@ -167,6 +221,7 @@ class Hierarchy:
             parts.append(part)
             return part
 
+        gone = self._peers.ended()  # now, since a peer may finish the training before this call ends
         arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
         self._store.fingerprint_gradients(arrays)
         self._rounds.update(arrays.keys())
@@ -186,15 +241,15 @@ class Hierarchy:
                 yield from self._reduce_owned(owned, rounds, totals, start, place)
             while not all(part.done() for part in parts):
                 yield set()
+            _raise_worst(parts)
+            totals |= yield from self._results({key: arrays[key] for key in foreign}, rounds, priority, parts)
         except GeneratorExit:
             for part in parts:
                 part.give_up()
             raise
-        _raise_worst(parts)
-        yield from self._until_received([(self._owners[key], key, rounds[key]) for key in foreign])
-        totals |= {key: self._result(key, rounds[key]).view(arrays[key].dtype) for key in foreign}
         for key, total in totals.items():
             write_into(outs[key], total, key)
+        self._warn_of_lost_owners(gone)
         while peers := self._peers.sending_to():  # the process may exit next
             yield peers
 
@@ -207,19 +262,14 @@ class Hierarchy:
         place: Place,
     ) -> Steps:
         """Sum these keys, exchange them with the servers into `totals`, and queue the results for the peers."""
-        empty = {key: MachineSum(array, 0) for key, array in owned.items()}
         try:
             yield from self._until_received([(peer, key, rounds[key]) for key in owned for peer in self._others])
-        except GeneratorExit:  # the other workers need not wait: the servers abort a round that lacks gradients
-            start(empty, None)
+        except GeneratorExit:  # the other workers need not wait
+            with contextlib.suppress(KVStoreError, ReferenceError):  # the store is closed, or freed
+                self._store.leave_out([*owned], "was interrupted while it summed the gradients of its machine")
             raise
-        sums = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
-        totals |= {key: total for key, total in sums.items() if total is not None}
-        incomplete = {key: value for key, value in empty.items() if key not in totals}
-        if incomplete:
-            start(incomplete, None)  # a peer has aborted the round or exited, and the servers report which
-        if not totals:
-            return
+        pushed = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
+        totals |= {key: total.array for key, total in pushed.items()}
         passed_on = threading.Event()
 
         def pass_on(handle: Handle) -> None:
@@ -233,7 +283,6 @@ class Hierarchy:
             passed_on.set()
             self._peers.notify()
 
-        pushed = {key: MachineSum(total, len(self._peers.ranks)) for key, total in totals.items()}
         for key, total in totals.items():
             if self._store.compression_of(key) is not None:
                 pushed[key].array = place(key, total)
@@ -242,33 +291,48 @@ class Hierarchy:
         while not passed_on.is_set():
             yield set()
 
+    def _results(
+        self, foreign: Mapping[Key, NDArray], rounds: Mapping[Key, int], priority: int, parts: list[Handle]
+    ) -> Generator[set[int], None, dict[Key, NDArray]]:
+        """Return the results of complete rounds from the keys' owners, or from the servers if an owner is gone."""
+        yield from self._until_received([(self._owners[key], key, rounds[key]) for key in foreign])
+        results: dict[Key, NDArray] = {}
+        pulled: dict[Key, NDArray] = {}
+        for key, gradient in foreign.items():
+            data, failure = self._peers.take(self._owners[key], key, rounds[key])
+            if failure is not None:
+                raise failure.to_error()
+            if data is None:
+                pulled[key] = np.empty(gradient.shape, gradient.dtype)
+            else:
+                results[key] = data.view(gradient.dtype)
+        if pulled:  # the servers still have this round's values, since the next round waits for this worker
+            pull = self._store.pull_async([*pulled], [*pulled.values()], priority)
+            pull.add_done_callback(lambda _: self._peers.notify())
+            parts.append(pull)
+            while not pull.done():
+                yield set()
+            _raise_worst([pull])
+        return results | pulled
+
     def _until_received(self, messages: list[tuple[int, Key, int]]) -> Steps:
         while messages := [message for message in messages if not self._peers.has(*message)]:
             yield {peer for peer, _, _ in messages}
 
-    def _sum(self, key: Key, round: int, own: NDArray) -> NDArray | None:
-        """Return the machine's sum as a new array; None if a gradient is missing."""
+    def _sum(self, key: Key, round: int, own: NDArray) -> MachineSum:
+        """Return the machine's sum in a new array.
+
+        It lacks the gradient of a peer that has aborted the round or exited. The servers decide whether that round
+        counts, and else report the cause.
+        """
         gradients = {self._rank: own.reshape(-1)}
         for peer in self._others:
             data = self._peers.take(peer, key, round).data
             if data is not None:
                 gradients[peer] = data.view(own.dtype)
-        if len(gradients) < len(self._peers.ranks):
-            return None
         with np.errstate(all="ignore"):  # infinity and NaN are the store's to judge
-            total = sum_in_order([gradients[rank] for rank in self._peers.ranks], own.dtype)
-            result: NDArray = total.astype(own.dtype, copy=False).reshape(own.shape)
-        return result
-
-    def _result(self, key: Key, round: int) -> NDArray:
-        owner = self._owners[key]
-        data, failure = self._peers.take(owner, key, round)
-        if failure is not None:
-            raise failure.to_error()
-        if data is None:
-            text = f"worker {owner} exited before it passed the sum of key {key!r} on to rank {self._rank}"
-            raise PeerLostError(text, role=Role.WORKER.value, rank=owner, key=key)
-        return data
+            total = sum_in_order([gradients[rank] for rank in sorted(gradients)], own.dtype)
+            return MachineSum(total.astype(own.dtype, copy=False).reshape(own.shape), len(gradients))
 
 
 class Reduction(Handle):

@@ -152,7 +152,7 @@ def test_the_verdict_on_a_complete_round(pushes, error, left_out):
             attendance.ranks.add(rank)
             attendance.add_magnitude(rank, Magnitude(push, 100, 30.0), len(pushes))
     assert attendance.settled == set(range(len(pushes)))
-    verdict = attendance.verdict("w", 5)
+    verdict = attendance.verdict("w", 5, tolerates_loss=False)
     assert verdict.left_out == left_out
     if error is None:
         assert verdict.error is None

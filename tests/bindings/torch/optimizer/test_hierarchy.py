@@ -84,12 +84,16 @@ def moved(store, counter):
     return sum(counts[counter] for key, counts in store.stats()["keys"].items() if "flags" not in key)
 
 
-@pytest.mark.parametrize(("machines", "average"), [("abaac", False), ("aab", True)])
-def test_machines_of_any_size_get_the_mean_and_send_the_model_once(on_machines, machines, average):
+@pytest.mark.parametrize(
+    ("machines", "settings"),
+    [("abaac", {}), ("aab", {"average": True}), ("aabb", {"min_workers": 1})],
+    ids=["three machines", "average", "min_workers"],
+)
+def test_machines_of_any_size_get_the_mean_and_send_the_model_once(on_machines, machines, settings):
     def train(store):
         return Run(store).train(range(3)), moved(store, "sent_bytes"), moved(store, "pulled_bytes")
 
-    weights, sent, pulled = zip(*on_machines(machines, train, average=average), strict=True)
+    weights, sent, pulled = zip(*on_machines(machines, train, **settings), strict=True)
     torch.testing.assert_close(the_same(weights), expected(len(machines), range(3)))
     for machine in set(machines):
         ranks = [rank for rank, name in enumerate(machines) if name == machine]
@@ -111,16 +115,17 @@ def test_two_bits_cross_between_machines(on_machines, dtype):
 
 
 @pytest.mark.parametrize(
-    ("machines", "compression", "settings"),
-    [("aaa", TOPK, {}), ("aab", {"type": "ef21"}, {}), ("aab", TOPK, {"min_workers": 2})],
-    ids=["one machine", "ef21", "min_workers"],
+    ("machines", "compression", "warnings"),
+    [("aaa", TOPK, 0), ("aab", {"type": "ef21"}, 1)],
+    ids=["one machine", "ef21"],
 )
-def test_where_each_worker_sends_its_own_gradients(on_machines, machines, compression, settings):
+def test_where_each_worker_sends_its_own_gradients(on_machines, caplog, machines, compression, warnings):
     def train(store, **options):
         return Run(store, compression, **options).train(range(2))
 
-    plain = on_machines(machines, partial(train, hierarchical=False), **settings)
-    the_same([*plain, *on_machines(machines, train, **settings)])
+    plain = on_machines(machines, partial(train, hierarchical=False))
+    the_same([*plain, *on_machines(machines, train)])
+    assert caplog.text.count("To send one gradient per machine, choose another codec") == warnings
 
 
 def test_a_codec_of_whole_keys(on_machines):
