@@ -45,8 +45,9 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
         return ""
     return (
         f"{'; '.join(named)} sent identical updates: they probably train on the same batches, and together do the work "
-        "of one. Shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a store, "
-        "use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK"
+        "of one. Pass share_data=True to a framework's callback, or with local steps call local.share_data(loader). "
+        "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a "
+        "store, use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK"
     )
 
 

@@ -66,7 +66,9 @@ LAST_ROUND = "gradkv/local steps"
 """An entry of `LocalSteps` that is saved with the user's state, but hidden from the user: 'ROUND STEPS'."""
 LEDGER = "gradkv/sampler"
 """Another such entry: the ledger of `ElasticSampler`."""
-_OWN = (LAST_ROUND, LEDGER)
+SCHEDULERS = "gradkv/schedulers"
+"""Another: JSON with the step at which each registered scheduler began, if it steps in every training step."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:

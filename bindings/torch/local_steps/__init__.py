@@ -21,9 +21,10 @@ only worker, and the other processes are followers. Under FSDP2 every process is
 | `collectives` | warns of a script's frequent collectives between replicas |
 | `final_state` | gives all workers the same `state_dict` in `finish` |
 | `recovery` | resets optimizers and buffers after a replica was left out of a round |
+| `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `store_view` | `local.kvstore` in a replica of several processes |
-| `replacement` | advances the schedulers of a worker that has joined, or was late |
+| `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
 
 Checkpoints are written and restored in `bindings/torch/checkpoint/local_steps*.py`.
 """

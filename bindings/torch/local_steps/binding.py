@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import tempfile
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
@@ -14,6 +15,7 @@ from msgspec import Meta
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.edits import check_switch
+from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.edit_observer import EditObserver
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import Layout, has_job
@@ -21,6 +23,8 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.samples import Samples
+from kvstore.bindings.torch.local_steps.schedules import Schedules
+from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, check_loader, check_schedulers
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker
@@ -28,13 +32,17 @@ from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, ParameterError
+from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.sampling.plan import Planner
 from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 
 class LocalSteps:
@@ -59,6 +67,8 @@ class LocalSteps:
     structure, such as unfreezing or a new head, which every rank makes between the same two steps.
 
     `replica` is the index of this process's replica among `num_replicas`, and `replica_size` counts its processes.
+    `group_spans_replicas` says whether the default process group reaches other replicas. It does under `torchrun`, and
+    does not under `gradkv launch -- torchrun --standalone`.
     """
 
     def __init__(
@@ -84,7 +94,7 @@ class LocalSteps:
         replica_size: int | None = None,
         auto_resume: bool = True,
         exclude: Exclude = None,
-        sync_frozen: bool = True,
+        sync_frozen: bool | None = True,
         detect_edits: bool = True,
     ) -> None:
         """Args:
@@ -103,7 +113,8 @@ class LocalSteps:
                 never averaged or broadcast, and are saved in that rank's checkpoint. Those that DDP ignores are
                 excluded too. So are those outside of a DDP that wraps a part of the model, unless `exclude=()`.
             sync_frozen: False skips the initial broadcast of frozen parameters and buffers, and leaves the buffers out
-                of periodic checkpoints. It is for a base model that every rank has loaded.
+                of periodic checkpoints. It is for a base model that every rank has loaded. None means the value of
+                `group_spans_replicas`.
             detect_edits: False saves two reads of the weights in each step. Then call `set_weights` after loading.
 
         Raises:
@@ -136,6 +147,11 @@ class LocalSteps:
         if round_deadline is not None and layout.sharded:
             raise refused("round_deadline", round_deadline, "None for a sharded model, whose shards must stay in step")
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
+        _, group_size = rank_and_size() or (0, 1)
+        self.group_spans_replicas = group_size > self.replica_size
+        if sync_frozen is None:
+            sync_frozen = self.group_spans_replicas
+        self._delay, self._balance = delay, balance
         self._link = WorkerLink(layout, self._parameters)
         with self._link.call():
             if layout.store is not None:
@@ -174,9 +190,12 @@ class LocalSteps:
     @property
     def steps(self) -> int:
         """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
-        if self._link.worker is None:
-            return self._link.status.steps
-        return self._link.worker.steps
+        return self._link.steps
+
+    @property
+    def schedules(self) -> Schedules:
+        """Keeps the learning-rate schedulers at the job's step, for the framework bindings."""
+        return self._steps.schedules
 
     @property
     def times_left_out(self) -> int:
@@ -200,6 +219,19 @@ class LocalSteps:
             "rounds": self._link.status.rounds,
             "total": {**self._link.status.byte_counts, "wait_seconds": self._steps.wait_seconds},
         }
+
+    def first_replica_value(self, value: Any, topic: str) -> Any:
+        """Return the first replica's value, which must fit JSON, for the framework bindings. Every process calls it.
+
+        A worker that has joined a running job gets None.
+        """
+        first = None
+        with self._link.call() as worker:
+            if worker is not None:
+                values = worker.kvstore.group.all_gather(value, topic)
+                if not values.is_late:
+                    first = values[values.root]
+        return self._layout.replica.leader_value(first)
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
         """Give inner optimizers that were created later, before their first step. Not a collective.
@@ -226,13 +258,67 @@ class LocalSteps:
         It takes any object with `state_dict` and `load_state_dict`, and loads its state in a resumed job and on a
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
-        self._checkpoints.register(stateful_objects)
-        self._steps.schedules.add(stateful_objects)
+        with self.schedules.registering(stateful_objects):
+            self._checkpoints.register(stateful_objects)
 
     keep = register_state
 
-    def share_samples(self, size: int, seed: int, per_step: int) -> Samples:
-        """Let the rounds divide a dataset among the replicas. Scripts use `ElasticSampler`, which calls this."""
+    def register_missing_state(self, *stateful_objects: Any) -> None:
+        """`register_state` for those of these objects that are not registered yet, for the framework bindings."""
+        for stateful in stateful_objects:
+            if not any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered):
+                self.register_state(stateful)
+
+    def share_data(
+        self,
+        loader: DataLoader[Any],
+        *,
+        epochs: float | None = None,
+        steps: int | None = None,
+        scheduler: LRScheduler | Iterable[LRScheduler] = (),
+        accumulation_steps: int = 1,
+        seed: int = 0,
+    ) -> SharedLoader:
+        """Divide a loader's data among the processes that are present, and end the job when they have seen it::
+
+            loader = local.share_data(loader, epochs=3, scheduler=scheduler)
+            for epoch in range(3):
+                for batch in loader:
+                    ...
+                    local.step()
+            local.finish()
+
+        Every process calls it before its first step. Checkpoints include the position in the data.
+
+        Args:
+            loader: a loader over the whole dataset. Its batch size may differ between replicas. A seeded shuffle
+                replaces its sampler, and all batches are full.
+            epochs, steps: give one. With `epochs`, each pass over the result is one epoch of the job, however many
+                steps that takes. With `steps`, one pass lasts until that step.
+            scheduler: those that step with each optimizer step. They are registered as by `register_state`, with
+                their optimizers, and are set to the job's progress before each optimizer step. With `epochs`, create
+                them for the steps of `loader` alone: `epochs * math.ceil(len(loader) / accumulation_steps)`.
+            accumulation_steps: the number of batches for each call of `step`.
+
+        Raises:
+            ParameterError: an argument is invalid, or the loader's sampler does more than shuffle or shard.
+            MismatchError: the dataset's length, `epochs`, `steps` or `seed` differs between processes.
+            ConfigError: the data is shared already, or training has begun.
+        """
+        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
+        schedulers = check_schedulers(scheduler)
+        size, batch_size = check_loader(loader)
+        self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
+        per_step = batch_size * settings.accumulation_steps
+        samples = self.share_samples(size, settings.seed, per_step, settings)
+        shared = SharedLoader(loader, settings, samples, self._link)
+        for one in schedulers:
+            self.register_missing_state(one.optimizer, one)
+            self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
+        return shared
+
+    def share_samples(self, size: int, seed: int, per_step: int, settings: DataSettings | None = None) -> Samples:
+        """Let the rounds divide a dataset among the replicas. Scripts use `share_data` or `ElasticSampler`."""
         replica = self._layout.replica
         replica.check_settings("ElasticSampler", {"len(dataset)": size, "seed": seed, "samples_per_step": per_step})
         ledger = None
@@ -240,7 +326,11 @@ class LocalSteps:
             if worker is not None and replica.position == 0:
                 worker.share_samples(size, seed)
                 ledger = worker.ledger
-        self._steps.samples = Samples(replica, ledger, per_step)
+                if ledger is not None and settings is not None:
+                    planner = Planner(settings.epochs, settings.steps, worker.sync_every, int(self._delay))
+                    ledger.step = worker.steps
+                    ledger.start_planning(planner, per_step * replica.size * worker.sync_every, bool(self._balance))
+        self._steps.samples = Samples(replica, self._link, ledger, per_step)
         return self._steps.samples
 
     def step(self) -> None:
@@ -291,6 +381,7 @@ class LocalSteps:
                 worker.close()
         self._link.close()
         self._optimizers.close()
+        self.schedules.close()
         self._layout.close()
 
     def set_weights(self) -> None:
@@ -368,8 +459,7 @@ class LocalSteps:
             if worker is not None:
                 worker.load_state_dict(state)
                 self._link.edits.expect_load()
-        if self._steps.samples is not None:
-            self._steps.samples.after_load()
+        self._steps.after_load()
         self._unwanted_resume = False
 
     def _refresh(self, model: Source | None = None) -> None:
@@ -393,8 +483,15 @@ class LocalSteps:
         with self._link.call() as worker:  # also gives the followers the loaded weights
             if worker is not None:
                 self._link.edits.after_load()
-        if self._steps.samples is not None:
-            self._steps.samples.after_load()
+        self._steps.after_load()
         self._unwanted_resume = False
         if self._view is not None:
             self._view.refresh()
+
+
+def _inner(stateful: Any) -> Any:
+    """Return the optimizer inside a framework's wrapper. Any other object is returned as it is."""
+    if isinstance(stateful, Optimizer):
+        with contextlib.suppress(ParameterError):
+            return unwrap(stateful)
+    return stateful

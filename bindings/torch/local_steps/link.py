@@ -49,6 +49,12 @@ class WorkerLink:
         self.edits = edits
 
     @property
+    def steps(self) -> int:
+        if self.worker is None:
+            return self.status.steps
+        return self.worker.steps
+
+    @property
     def syncs_next(self) -> bool:
         """Whether the next step begins or ends a round. All processes of the replica get the same answer."""
         if self.worker is not None and self._layout.replica.size == 1:

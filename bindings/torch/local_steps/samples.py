@@ -12,9 +12,11 @@ from contextlib import contextmanager
 
 import msgspec
 
+from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.sampling.plan import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.store import KVStore
 
@@ -27,8 +29,8 @@ MAX_GROWING_STEPS = 20
 class Samples:
     """`ledger` is None in all processes but the leader."""
 
-    def __init__(self, replica: Replica, ledger: LedgerPiggyback | None, per_step: int) -> None:
-        self._replica, self._ledger, self._per_step = replica, ledger, per_step
+    def __init__(self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int) -> None:
+        self._replica, self._link, self._ledger, self._per_step = replica, link, ledger, per_step
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
@@ -39,6 +41,13 @@ class Samples:
     def epoch(self) -> int:
         self._notice_store_load()
         return self._reader.ledger.epoch
+
+    @property
+    def plan(self) -> Plan:
+        """It exists under `LocalSteps.share_data`."""
+        self._notice_store_load()
+        assert self._reader.ledger.plan is not None
+        return self._reader.ledger.plan
 
     def indices(self) -> Iterator[int]:
         """Yield indices without end. What an earlier iterator has prefetched comes first."""
@@ -63,15 +72,18 @@ class Samples:
             raise ConfigError(
                 f"ElasticSampler has samples_per_step={self._per_step}, but this process draws "
                 f"{'fewer' if lead < 0 else 'more'} for each local.step(): pass its batch size times the number of "
-                "gradient accumulation steps"
+                "gradient accumulation steps. With share_data, pass accumulation_steps and train on the loader that "
+                "it returns"
             )
         self._lead = self._last_lead = lead
         self._reader.draw_until(self._per_step * self._replica.size)
         self._reader.train(self._per_step * self._replica.size)
 
     @contextmanager
-    def round(self) -> Iterator[None]:
-        """Enclose a round. Before it, the leader's reader has to cover what any process has prefetched."""
+    def round(self, step: int) -> Iterator[None]:
+        """Enclose the round at this step. Before it, the leader's reader has to cover what any process prefetched."""
+        if self._ledger is not None:
+            self._ledger.step = step
         self._reader.draw_until(max(self._replica.run_on_all_ranks(lambda: self._lead)) * self._replica.size)
         try:
             yield
@@ -82,6 +94,9 @@ class Samples:
 
     def after_load(self) -> None:
         self._iterator, self._lead = None, 0
+        if self._ledger is not None:
+            self._ledger.step = self._link.steps
+            self._ledger.plan_start()
         self._copy_from_leader()
 
     def _notice_store_load(self) -> None:
@@ -103,7 +118,8 @@ def warn_if_elastic(store: KVStore) -> None:
     if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
         log.warning(
             "this elastic job has no ElasticSampler. Do not shard the data by rank and num_workers: num_workers counts "
-            "all %d slots (--max-workers), so the shares of vacant slots would stay unread. Use ElasticSampler, or let "
-            "each worker sample from all of the data with a seed of its own",
+            "all %d slots (--max-workers), so the shares of vacant slots would stay unread. Use "
+            "local.share_data(loader) or ElasticSampler, pass share_data=True to a framework's LocalStepsCallback, or "
+            "let each worker sample from all of the data with a seed of its own",
             store.num_workers,
         )

@@ -13,8 +13,8 @@ from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import recover
-from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
 from kvstore.bindings.torch.local_steps.samples import Samples, warn_if_elastic
+from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.parameters import Parameters
 
@@ -33,7 +33,7 @@ class ReplicaSteps:
         checkpoints: ReplicaCheckpoints,
     ) -> None:
         self.samples: Samples | None = None
-        self.schedules = ScheduleCatchUp(layout.rank)
+        self.schedules = Schedules(layout, link)
         self.wait_seconds = 0.0
         self._layout = layout
         self._link = link
@@ -41,8 +41,6 @@ class ReplicaSteps:
         self._optimizers = optimizers
         self._checkpoints = checkpoints
         self._watch = CollectiveWatch(layout.near_ranks)
-        self._step_jumps = 0
-        """How many of the worker's `step_jumps` the schedulers have followed."""
         self._has_stepped = False
         self._warned_of_averaging = False
 
@@ -54,11 +52,12 @@ class ReplicaSteps:
             self._before_first_step()
         if link.worker is not None:
             link.edits.count_local_step()
+        steps_before = link.steps
         is_round = link.syncs_next
         self._watch.step(is_round)
 
         if is_round:
-            with self._round() as worker:
+            with self._round(steps_before + 1) as worker:
                 if worker is not None:
                     link.edits.before_round()
                     worker.step()
@@ -67,21 +66,22 @@ class ReplicaSteps:
             with link.call() as worker:
                 if worker is not None:
                     worker.step()
-
-        if self.schedules.has_new:
-            self.schedules.observe_step()
-        if link.status.step_jumps > self._step_jumps:
-            self._step_jumps = link.status.step_jumps
-            self.schedules.advance_to(link.status.steps)
+        self.schedules.after_local_step(steps_before)
 
     def finish(self) -> None:
-        with self._round() as worker:
+        with self._round(self._link.steps) as worker:
             if worker is not None:
                 self._link.edits.detect()
                 worker.finish()
                 self._link.edits.accept()
                 worker.equalize()
                 self._link.edits.after_equalize()
+
+    def after_load(self) -> None:
+        """Continue from the step count and the position in the data that a checkpoint has set."""
+        self.schedules.after_load()
+        if self.samples is not None:
+            self.samples.after_load()
 
     def _before_first_step(self) -> None:
         self._has_stepped = True
@@ -93,7 +93,7 @@ class ReplicaSteps:
                     warn_if_elastic(worker.kvstore)
 
     @contextmanager
-    def _round(self) -> Iterator[Worker | None]:
+    def _round(self, step: int) -> Iterator[Worker | None]:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
         began = time.monotonic()
         times_left_out = self._link.status.times_left_out
@@ -103,7 +103,7 @@ class ReplicaSteps:
                 self._checkpoints.before_round()
             with ExitStack() as stack:
                 if self.samples is not None:
-                    stack.enter_context(self.samples.round())
+                    stack.enter_context(self.samples.round(step))
                 yield stack.enter_context(self._link.call())
             if self._layout.is_follower and self._link.status.times_left_out > times_left_out:
                 recover(self._parameters, self._optimizers)

@@ -5,5 +5,6 @@
 | `order` | the seeded permutation of each epoch |
 | `ledger` | what all workers agree on: how far each shard is read, and who reads it next |
 | `reader` | one worker's draws between two rounds |
+| `plan` | the step at which the job ends, and its progress until then |
 | `piggyback` | sends the ledger with the rounds, and keeps it in checkpoints |
 """

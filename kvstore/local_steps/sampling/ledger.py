@@ -17,6 +17,7 @@ from collections.abc import Container, Mapping, Sequence
 import msgspec
 import numpy as np
 
+from kvstore.local_steps.sampling.plan import Plan
 from kvstore.values.dtypes import NDArray
 
 SHARDS = 256
@@ -28,11 +29,12 @@ _HEADER = 2
 """A row is the version and the speed, then one cell for each shard. All are above 0 if the whole row has arrived."""
 
 
-class Ledger(msgspec.Struct, frozen=True):
+class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of a dataset of `size` samples after `version` rounds, in a job with ranks 0 to `workers` - 1.
 
     `cursors`: by shard, how many of its samples have counted, in all epochs. `owners`: the rank that may draw from it.
     Every rank owns a shard, also an absent one, so that a worker can begin before its first round.
+    `plan`: None unless the script has said when the job ends.
     """
 
     size: int
@@ -41,6 +43,7 @@ class Ledger(msgspec.Struct, frozen=True):
     version: int
     cursors: list[int]
     owners: list[int]
+    plan: Plan | None = None
 
     @classmethod
     def new(cls, size: int, seed: int, workers: int) -> Ledger:
@@ -50,6 +53,10 @@ class Ledger(msgspec.Struct, frozen=True):
         """Return the ledger for a new job, in which no speeds are known."""
         places = {shard: place for place, shard in enumerate(sorted(self.shards, key=self._urgency))}
         return msgspec.structs.replace(self, workers=workers, owners=[places[shard] % workers for shard in self.shards])
+
+    def dealt_by(self, speeds: Mapping[int, int]) -> Ledger:
+        """Return the ledger for a new job of these ranks, given their samples per round."""
+        return msgspec.structs.replace(self, owners=_Dealer(self, self.shards, speeds).deal())
 
     @property
     def shards(self) -> range:

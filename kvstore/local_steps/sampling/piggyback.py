@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Literal
 
 import msgspec
 
 from kvstore.errors import CheckpointError
+from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
+from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.piggyback import Piggyback
+from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
 from kvstore.validation import wrong_parameter
 from kvstore.values.dtypes import NDArray
@@ -20,16 +24,23 @@ log = logging.getLogger("kvstore")
 
 
 class _Saved(msgspec.Struct, omit_defaults=True):
-    """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet."""
+    """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet.
 
-    format: Literal[1]
+    In format 2 the ledgers have a plan.
+    """
+
+    format: Literal[1, 2]
     ledger: Ledger
     reader: Reader | None = None
     arrived: Ledger | None = None
 
 
 class LedgerPiggyback(Piggyback):
-    """Every checkpoint of the store has the ledger. `LocalSteps.state_dict` also has this worker's reader."""
+    """Every checkpoint of the store has the ledger. `LocalSteps.state_dict` also has this worker's reader.
+
+    Attributes:
+        step: the step count at the next round, which the caller sets. Only the plan needs it.
+    """
 
     def __init__(self, kv: KVStore, size: int, seed: int, share_in_flight: float) -> None:
         """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`."""
@@ -40,20 +51,62 @@ class LedgerPiggyback(Piggyback):
             allowed = f"at least {2 * kv.num_workers} samples, two for each replica that the job may have"
             raise wrong_parameter("ElasticSampler", "len(dataset)", size, allowed)
         self.reader = Reader.new(Ledger.new(size, seed, kv.num_workers), kv.rank)
-        super().__init__("sampler", self.reader.ledger.table_shape)
+        workers, self._ledger_columns = self.reader.ledger.table_shape
+        super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
         self._kv, self._share_in_flight = kv, share_in_flight
         self._arrived: Ledger | None = None
+        self.step = 0
+        self._planner: Planner | None = None
+        self._throughput = 0
+        self._measures_throughput = False
+        self._initial_throughputs: Mapping[int, int] = {}
+
+    def start_planning(self, planner: Planner, throughput: int, is_balanced: bool) -> None:
+        """Have the ledger carry a plan. All ranks call it, before their first step.
+
+        `throughput`: this worker's samples in a round of `sync_every` steps. If `is_balanced`, it may take fewer steps.
+        """
+        kv = self._kv
+        kv.group.check_settings("share_data", {"epochs": planner.epochs, "steps": planner.steps})
+        self._planner, self._throughput, self._measures_throughput = planner, throughput, is_balanced
+        gathered = kv.group.all_gather(throughput, "the workers' batch sizes", int)
+        # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
+        agreed = kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + "batch sizes", list[tuple[int, int]])
+        self._initial_throughputs = dict(agreed[agreed.root])
+        if self.result.any():  # the job has completed rounds before this worker joined
+            self._set_ledger(self._planned(self.reader.ledger, self.result))
+        else:
+            self.plan_start()
+
+    def plan_start(self) -> None:
+        """Plan the steps until the first round, from `step`. Call it again after a checkpoint was loaded."""
+        if self._planner is None:
+            return
+        ledger = self.reader.ledger
+        if ledger.version == 0 and ledger.plan is None:
+            ledger = ledger.dealt_by(self._initial_throughputs)
+            self.reader.adopt(ledger)
+        reports = {rank: Report(self.step, throughput) for rank, throughput in self._initial_throughputs.items()}
+        self._set_ledger(_with_plan(ledger, self._planner.at_start(ledger, reports)))
+        if self._arrived is not None:
+            self._arrived = _with_plan(self._arrived, self._planner.at_start(self._arrived, reports))
 
     def before_round(self) -> NDArray:
         self._arrived = None
-        self.own[self._kv.rank] = self.reader.row(self._share_in_flight)
+        reader, row = self.reader, self.own[self._kv.rank]
+        if self._planner is not None and reader.ledger.plan is not None:
+            throughput = self._throughput
+            if self._measures_throughput and reader.speed:
+                throughput = reader.speed
+            row[self._ledger_columns :] = plan.row(reader.ledger.plan, Report(self.step, throughput, len(reader.drawn)))
+        row[: self._ledger_columns] = reader.row(self._share_in_flight)
         return self.own
 
     def after_round(self) -> None:
         super().after_round()
         self.reader.adopt(self._next_ledger())
         self._arrived = None
-        self._kv.checkpoints.user_state[LEDGER] = _encode(_Saved(1, self.reader.ledger))
+        self._set_ledger(self.reader.ledger)
 
     def after_abort(self) -> None:
         self.reader.adopt(self.reader.ledger)
@@ -62,7 +115,7 @@ class LedgerPiggyback(Piggyback):
         self.reader.discard_progress()
 
     def state(self, round_arrived: bool) -> str:
-        saved = _Saved(1, self.reader.ledger, self.reader)
+        saved = _saved(self.reader.ledger, self.reader)
         if round_arrived:
             saved.arrived = self._next_ledger()
         return _encode(saved)
@@ -73,17 +126,46 @@ class LedgerPiggyback(Piggyback):
         if saved is None or (saved.ledger.size, saved.ledger.seed) != (own.size, own.seed):
             text = "ElasticSampler starts from the beginning: the checkpoint has no state for %d samples and seed %d"
             log.warning(text, own.size, own.seed)
-            saved = _Saved(1, Ledger.new(own.size, own.seed, kv.num_workers))
+            saved = _saved(Ledger.new(own.size, own.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
-            saved = _Saved(1, (saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
+            saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
         if saved.reader is not None and saved.reader.rank == kv.rank:
             self.reader, self._arrived = saved.reader, saved.arrived
         else:
             self.reader, self._arrived = Reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
-        kv.checkpoints.user_state[LEDGER] = _encode(_Saved(1, self.reader.ledger))
+        self._set_ledger(self.reader.ledger)
+
+    def _set_ledger(self, ledger: Ledger) -> None:
+        self.reader.ledger = ledger
+        self._kv.checkpoints.user_state[LEDGER] = _encode(_saved(ledger))
 
     def _next_ledger(self) -> Ledger:
-        return self._arrived or self.reader.ledger.after(self.table)
+        if self._arrived is not None:
+            return self._arrived
+        ledger = self.reader.ledger.after(self.table[:, : self._ledger_columns])
+        if ledger is self.reader.ledger:
+            return ledger
+        return self._planned(ledger, self.table)
+
+    def _planned(self, ledger: Ledger, table: NDArray) -> Ledger:
+        """Return the ledger that results from this table, with its plan."""
+        if self._planner is None:
+            return ledger
+        rows = {}
+        for rank, row in enumerate(table):
+            if row[: self._ledger_columns].all():
+                rows[rank] = row[self._ledger_columns :].tolist()
+        return _with_plan(ledger, self._planner.after_round(ledger, rows))
+
+
+def _with_plan(ledger: Ledger, plan: Plan) -> Ledger:
+    return msgspec.structs.replace(ledger, plan=plan)
+
+
+def _saved(ledger: Ledger, reader: Reader | None = None) -> _Saved:
+    if ledger.plan is None:
+        return _Saved(1, ledger, reader)
+    return _Saved(2, ledger, reader)
 
 
 def _encode(saved: _Saved) -> str:

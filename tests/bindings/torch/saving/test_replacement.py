@@ -54,17 +54,3 @@ def test_a_replacement_continues_the_schedule_with_a_checkpoints_optimizer(run_j
     assert known in (10, 20, 30, 40)
     assert "loads the state of Adam from rank" in result.output
     assert "starts without the state of DataPosition" in result.output
-
-
-def test_schedulers_catch_up_only_if_they_step_with_the_training(caplog):
-    from kvstore.bindings.torch.local_steps.replacement import ScheduleCatchUp
-
-    optimizers = [torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0) for _ in range(2)]
-    per_step, per_epoch = (torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5) for optimizer in optimizers)
-    catch_up = ScheduleCatchUp(rank=1)
-    catch_up.add([optimizers[0], per_step, per_epoch])
-    optimizers[0].step()
-    per_step.step()
-    catch_up.advance_to(4)
-    assert (per_step.get_last_lr(), per_epoch.get_last_lr()) == ([1 / 16], [1.0])
-    assert caplog.text.count("its ExponentialLR is at step 0") == 1

@@ -1,0 +1,83 @@
+"""Sets the learning-rate schedulers of one optimizer to any position, which is a number of their steps."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+
+class _State(NamedTuple):
+    positions: list[int]
+    state_dicts: list[dict[str, Any]]
+    learning_rates: list[float]
+
+
+class SchedulerChain:
+    """Many schedulers compute a learning rate from the previous one, so they cannot be told their position.
+
+    A later position is reached by stepping. For an earlier one, all schedulers first return to a saved state.
+    """
+
+    def __init__(self, optimizer: Any) -> None:
+        self.optimizer = optimizer
+        self._schedulers: list[Any] = []
+        self._initial = _State([], [], [])
+        self._latest: _State | None = None
+
+    def add(self, scheduler: Any) -> None:
+        """Call it before the scheduler loads a checkpoint. It can never return to a position before its current one."""
+        self._schedulers.append(scheduler)
+        self._latest = None
+        # The optimizer may have loaded a checkpoint already, so its own rates may belong to another position.
+        rates = getattr(scheduler, "_last_lr", None) or self._learning_rates()
+        self._initial = _State(
+            [*self._initial.positions, scheduler.last_epoch],
+            [*self._initial.state_dicts, copy.deepcopy(scheduler.state_dict())],
+            [float(rate) for rate in rates],
+        )
+
+    def move_to(self, positions: Mapping[Any, int]) -> None:
+        """Set these schedulers to their positions. The others keep theirs."""
+        wanted = [positions.get(scheduler, scheduler.last_epoch) for scheduler in self._schedulers]
+        if not _can_reach(self._positions(), wanted):
+            for state in (self._latest, self._initial):
+                if state is not None and _can_reach(state.positions, wanted):
+                    self._restore(state)
+                    break
+        for scheduler, position in zip(self._schedulers, wanted, strict=True):
+            _advance(scheduler, position - scheduler.last_epoch)
+        state_dicts = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._schedulers]
+        self._latest = _State(self._positions(), state_dicts, self._learning_rates())
+
+    def _positions(self) -> list[int]:
+        return [scheduler.last_epoch for scheduler in self._schedulers]
+
+    def _learning_rates(self) -> list[float]:
+        return [float(group["lr"]) for group in self.optimizer.param_groups]
+
+    def _restore(self, state: _State) -> None:
+        for scheduler, state_dict in zip(self._schedulers, state.state_dicts, strict=True):
+            scheduler.load_state_dict(copy.deepcopy(state_dict))
+        for group, rate in zip(self.optimizer.param_groups, state.learning_rates, strict=False):
+            if isinstance(group["lr"], Tensor):  # a compiled step refers to this tensor
+                group["lr"].fill_(rate)
+            else:
+                group["lr"] = rate
+
+
+def _can_reach(positions: list[int], wanted: list[int]) -> bool:
+    return all(position <= target for position, target in zip(positions, wanted, strict=True))
+
+
+def _advance(scheduler: Any, steps: int) -> None:
+    if steps <= 0:
+        return
+    with warnings.catch_warnings():
+        # PyTorch takes steps before the optimizer's first one for a mistake in the script.
+        warnings.filterwarnings("ignore", r"(Detected call of `lr_scheduler|Seems like `optimizer)\.step\(\)`")
+        for _ in range(steps):
+            scheduler.step()

@@ -1,0 +1,187 @@
+"""`SharedLoader`, the result of `LocalSteps.share_data`, and the checks of that method's arguments."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sized
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.samples import Samples
+from kvstore.validation import convert_value, wrong_parameter
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
+
+_OWNER = "share_data"
+_Positive = Annotated[int, Meta(ge=1)]
+_LOADER_OPTIONS = (
+    "collate_fn",
+    "num_workers",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+    "persistent_workers",
+)
+"""`in_order` is not among them: samples count in the order in which they are drawn."""
+
+
+@dataclass(frozen=True)
+class DataSettings:
+    """The arguments of `LocalSteps.share_data` that are numbers."""
+
+    epochs: float | None
+    steps: int | None
+    accumulation_steps: int
+    seed: int
+
+    @classmethod
+    def checked(cls, epochs: object, steps: object, accumulation_steps: object, seed: object) -> DataSettings:
+        """Raises ParameterError."""
+        if (epochs is None) == (steps is None):
+            raise wrong_parameter(_OWNER, "epochs", epochs, "a number if `steps` is None, and None otherwise")
+        return cls(
+            convert_value(epochs, Annotated[float, Meta(gt=0, le=1e6)] | None, "epochs", _OWNER),
+            convert_value(steps, _Positive | None, "steps", _OWNER),
+            convert_value(accumulation_steps, _Positive, "accumulation_steps", _OWNER),
+            convert_value(seed, int, "seed", _OWNER),
+        )
+
+    def steps_of(self, loader: Sized) -> int:
+        """Return the number of optimizer steps of a script that trains on this loader as it is."""
+        if self.epochs is None:
+            assert self.steps is not None
+            return self.steps
+        return math.ceil(self.epochs * math.ceil(len(loader) / self.accumulation_steps))
+
+
+class SharedLoader:
+    """This process's batches in a job whose processes share the data. Its properties are equal on all of them.
+
+    With `epochs`, the n-th pass ends with the job's n-th epoch. It is empty if the job is past that, as for a worker
+    that has joined or resumed. With `steps`, a pass lasts until that step.
+    """
+
+    def __init__(self, loader: DataLoader[Any], settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
+        self.dataset = loader.dataset
+        self.batch_size = loader.batch_size
+        self._settings = settings
+        self._samples = samples
+        self._link = link
+        self._size = len(loader.dataset)
+        options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
+        self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
+        self._next_pass = 0
+
+    @property
+    def epoch(self) -> float:
+        """The number of epochs that the job has trained so far, such as 1.25."""
+        return self._samples.plan.samples_at(self._link.steps) / self._size
+
+    @property
+    def total_steps(self) -> int:
+        """The step at which the job will end. With `epochs`, it follows the membership from round to round."""
+        return self._samples.plan.end
+
+    @property
+    def initial_steps(self) -> int:
+        """The number of steps that the workers who began the job would have needed. It does not change."""
+        return self._samples.plan.initial_steps
+
+    @property
+    def is_done(self) -> bool:
+        return self._link.steps >= self.total_steps
+
+    def position_in(self, schedule_steps: int) -> Callable[[], int]:
+        """Return a function that gives the job's position in a schedule which ends after so many steps."""
+
+        def position() -> int:
+            if self._settings.epochs is None:
+                return self._link.steps
+            plan = self._samples.plan
+            exact = schedule_steps * plan.samples_at(self._link.steps) / plan.end_samples
+            # As in a single process, the last optimizer step precedes the last position, whose rate is often 0.
+            return min(round(exact), schedule_steps - 1)
+
+        return position
+
+    def set_epoch(self, epoch: int) -> None:
+        """Make the next pass that of this epoch, counted from 0. Only a script that skips passes needs it."""
+        self._next_pass = epoch
+
+    def batches(self, until_epoch: float = math.inf) -> Iterator[Any]:
+        """Yield the batches of whole steps, until the job ends or has trained so many epochs.
+
+        The end is checked when the first batch of a step is requested, so `local.step()` must have been called by then.
+        """
+        batches = None
+        while not self.is_done and self.epoch < until_epoch:
+            if batches is None:  # an empty pass starts no worker processes
+                batches = iter(self._loader)
+            for _ in range(self._settings.accumulation_steps):
+                yield next(batches)
+
+    def __iter__(self) -> Iterator[Any]:
+        self._next_pass += 1
+        if self._settings.epochs is None or self._next_pass >= self._settings.epochs:
+            return self.batches()
+        return self.batches(until_epoch=self._next_pass)
+
+    def __len__(self) -> int:
+        """An estimate of the batches in a pass, for progress bars."""
+        steps = self.total_steps
+        if self._settings.epochs is not None:
+            steps = math.ceil(steps / self._settings.epochs)
+        return steps * self._settings.accumulation_steps
+
+
+class _Indices:
+    """The sampler of the inner loader."""
+
+    def __init__(self, samples: Samples) -> None:
+        self._samples = samples
+
+    def __iter__(self) -> Iterator[int]:
+        return self._samples.indices()
+
+
+def check_loader(loader: Any) -> tuple[int, int]:
+    """Return the length of the dataset and the batch size. Raises ParameterError if sharing would change the data."""
+    if not isinstance(loader, DataLoader):
+        raise wrong_parameter(_OWNER, "loader", type(loader).__name__, "a torch.utils.data.DataLoader")
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
+        raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, "a dataset with a length")
+    if loader.batch_size is None or type(loader.batch_sampler) is not BatchSampler:
+        allowed = "None: give the loader a batch_size, since the job decides which samples form a batch"
+        raise wrong_parameter(_OWNER, "loader.batch_sampler", type(loader.batch_sampler).__name__, allowed)
+    sampler = loader.sampler
+    draws_each_once = isinstance(sampler, SequentialSampler | DistributedSampler)
+    if isinstance(sampler, RandomSampler):
+        draws_each_once = not sampler.replacement and len(sampler) == len(loader.dataset)
+    if not draws_each_once:
+        allowed = "one that only shuffles or shards, since the job draws each sample once per epoch, in random order"
+        raise wrong_parameter(_OWNER, "loader.sampler", type(sampler).__name__, allowed)
+    return len(loader.dataset), loader.batch_size
+
+
+def check_schedulers(given: Any) -> list[Any]:
+    """Return the argument `scheduler` as a list. Raises ParameterError."""
+    schedulers = [given]
+    if isinstance(given, Iterable):
+        schedulers = list(given)
+    for scheduler in schedulers:
+        if not is_schedule(scheduler):
+            allowed = "a scheduler of torch.optim.lr_scheduler that depends only on its number of steps"
+            raise wrong_parameter(_OWNER, "scheduler", type(scheduler).__name__, allowed)
+    return schedulers

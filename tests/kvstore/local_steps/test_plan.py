@@ -1,0 +1,139 @@
+"""The plan of a job, on seeded schedules of workers that differ in size, join and leave."""
+
+import random
+from collections import Counter
+
+import msgspec
+import numpy as np
+import pytest
+
+import kvstore
+from kvstore.local_steps.sampling import plan
+from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.sampling.plan import Plan, Planner, Report
+from kvstore.local_steps.sampling.reader import Reader
+
+SLOTS, EVERY = 6, 10
+
+
+class Job:
+    """`per_step` has the samples in a step of each rank that is present."""
+
+    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0):
+        self.planner, self.per_step, self.prefetch = Planner(epochs, steps, EVERY, delay), dict(per_step), prefetch
+        self.step, self.progress, self.counted, self.sent = 0, [], Counter(), None
+        self.ledger = Ledger.new(size, 0, SLOTS).dealt_by({rank: n * EVERY for rank, n in per_step.items()})
+        self.plan = self.planner.at_start(self.ledger, {rank: Report(0, n * EVERY) for rank, n in per_step.items()})
+        self.readers = {rank: Reader.new(self.ledger, rank) for rank in per_step}
+        self.uncounted = {rank: [] for rank in per_step}
+
+    def join(self, rank, per_step):
+        self.readers[rank], self.per_step[rank], self.uncounted[rank] = Reader.new(self.ledger, rank), per_step, []
+
+    def leave(self, rank):
+        del self.readers[rank], self.per_step[rank], self.uncounted[rank]
+
+    def run(self, after_round=lambda: None):
+        while self.step < self.plan.end:
+            self.progress.append(self.plan.samples_at(self.step))
+            for rank, reader in self.readers.items():
+                reader.draw_until(self.per_step[rank] + self.prefetch)
+                self.uncounted[rank] += [reader.index(place) for place in range(self.per_step[rank])]
+                reader.train(self.per_step[rank])
+            self.step += 1
+            if self.step % EVERY == 0:
+                self.send()
+            if self.sent and self.step % EVERY == self.planner.delay:
+                self.receive()
+                after_round()
+        if self.sent:
+            self.receive()
+        self.send()
+        self.receive()
+        assert self.plan.end == self.step, "the last round does not move the end"
+        return self
+
+    def send(self):
+        table, rows = np.zeros(self.ledger.table_shape, np.int64), {}
+        for rank, reader in self.readers.items():
+            rows[rank] = plan.row(self.plan, Report(self.step, self.per_step[rank] * EVERY, len(reader.drawn)))
+            table[rank] = reader.row(self.planner.delay / EVERY)
+            self.counted.update(self.uncounted[rank])
+            self.uncounted[rank] = []
+        self.sent = table, rows
+
+    def receive(self):
+        (table, rows), self.sent = self.sent, None
+        self.ledger = self.ledger.after(table)
+        self.plan = self.planner.after_round(self.ledger, rows)
+        for reader in self.readers.values():
+            reader.adopt(self.ledger)
+
+
+def test_an_undisturbed_job_takes_the_steps_of_a_distributed_sampler():
+    job = Job(2560, {0: 4, 1: 4}, epochs=3).run()
+    assert job.step == job.plan.initial_steps == 3 * 2560 // 8
+    assert job.progress == [8 * step for step in range(job.step)]
+    assert set(job.counted.values()) == {3}
+
+
+def test_vacant_slots_get_no_share_of_a_job_that_is_shorter_than_a_round():
+    job = Job(60, {0: 4, 3: 8}, epochs=1).run()
+    assert len(job.counted) == 60
+    assert job.step <= EVERY + 1
+
+
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize(("delay", "prefetch"), [(0, 0), (0, 8), (3, 0), (3, 8)])
+def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay, prefetch):
+    rng = random.Random(seed)
+    size, epochs = rng.randrange(2000, 6000), rng.choice([1, 2, 3])
+    job = Job(size, {0: 4, 1: 8, 2: 4}, epochs=epochs, delay=delay, prefetch=prefetch)
+
+    def change():
+        if job.plan.end - job.step <= EVERY:  # a worker that is lost in the last round takes its samples along
+            return
+        rank = rng.randrange(SLOTS)
+        if rank not in job.readers:
+            job.join(rank, rng.choice([4, 8]))
+        elif len(job.readers) > 1:
+            job.leave(rank)
+
+    job.run(change)
+    assert len(job.counted) == size and min(job.counted.values()) == epochs
+    assert job.counted.total() < epochs * size + 2 * EVERY * 8 * SLOTS
+    assert job.progress == sorted(job.progress) and job.progress[-1] > 0.98 * epochs * size
+
+
+def test_a_partial_epoch_covers_the_whole_ones():
+    job = Job(2000, {0: 4, 1: 8}, epochs=1.5).run()
+    assert len(job.counted) == 2000 and 3000 <= job.counted.total() < 3000 + 12
+
+
+def test_a_number_of_steps_does_not_follow_the_workers():
+    job = Job(2000, {0: 4}, steps=35)
+    job.run(lambda: job.join(len(job.readers), 4))
+    assert job.step == job.plan.initial_steps == 35
+
+
+def test_a_resumed_job_keeps_its_plan_unless_its_workers_or_its_epochs_differ():
+    saved = Plan(start=50, start_samples=400, end=125, end_samples=1000, initial_steps=125, throughput=80)
+    ledger = msgspec.structs.replace(Ledger.new(1000, 0, 2), cursors=[2] * 200 + [0] * 56, plan=saved)
+
+    def resume(epochs, throughput):
+        return Planner(epochs, None, EVERY, 0).at_start(ledger, {0: Report(50, throughput)})
+
+    assert resume(1, 80) is saved
+    assert resume(1, 40) == Plan(50, 400, 200, 1000, 125, 40)
+    assert resume(2, 80) == Plan(50, 400, 250, 2000, 250, 80)
+
+
+def test_format_2_of_the_saved_state_is_read():
+    earlier = '{"start":0,"start_samples":0,"end":9,"end_samples":8,"initial_steps":9,"throughput":4}'
+    fields = f'"start":5,"start_samples":3,"end":7,"end_samples":8,"initial_steps":9,"throughput":6,"earlier":{earlier}'
+    ledger = f'{{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0],"plan":{{{fields}}}}}'
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, 0.0)
+    piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
+    assert piggyback.reader.ledger.plan == Plan(5, 3, 7, 8, 9, 6, Plan(0, 0, 9, 8, 9, 4))
+    assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')
