@@ -1,10 +1,21 @@
-"""The life cycle of local steps: one `LocalSteps` for each training run of a framework."""
+"""The life cycle of local steps: one `LocalSteps` for each training run of a framework.
+
+A framework takes its process group for the whole job. Under `gradkv launch` it is only one replica, and replicas come
+and go. `LocalTraining` makes up the difference for all frameworks. A binding calls, in this order:
+
+1. `start`, which joins the job.
+2. `register`, so that periodic checkpoints have the optimizers, and the schedulers follow the job's step.
+3. `share_data`, if the user has asked for it.
+4. `resumes_from_framework`, and `restore` if that says so.
+
+From then on it copies `local.steps` into the framework's counter, since the job's step may jump.
+"""
 
 from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -17,6 +28,7 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.sharding import independent_replicas
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
@@ -30,7 +42,11 @@ _FROM_FRAMEWORK = ("optimizer", "ddp")
 
 
 class LocalTraining(LifeCycle):
-    """`local` is the `LocalSteps` of the current or last run. `unfinished`: the replicas' models may differ."""
+    """Attributes:
+        local: the `LocalSteps` of the current or last run.
+        loader: that run's result of `share_data`, if any.
+        unfinished: whether the replicas' models may differ.
+    """  # fmt: skip
 
     local: LocalSteps
 
@@ -51,6 +67,7 @@ class LocalTraining(LifeCycle):
         self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
         self._settings["sync_every"] = self.sync_every
         self.replica_size: int | None = settings.get("replica_size")
+        self.loader: SharedLoader | None = None
         self.unfinished = False
         self._open: list[LocalSteps] = []
         """Holds `local` until another run closes it."""
@@ -58,13 +75,27 @@ class LocalTraining(LifeCycle):
     def __reduce__(self) -> tuple[Any, ...]:
         return LocalTraining, (self._settings,)
 
-    def start(self, training: Training, **defaults: Any) -> bool:
-        """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
+    @property
+    def has_store(self) -> bool:
+        """Whether `start` will begin a run. It does not in a single process without a launcher."""
+        name = self._job_store_name
+        return name is None or LocalSteps.has_job() or bool(joined(name))
+
+    @property
+    def _job_store_name(self) -> str | None:
+        """None if the user has passed a store, or has named a local one."""
         store = self._settings.get("kvstore", "dist_sync")
         if isinstance(store, str) and store_name(store).startswith("dist_"):
-            if not (LocalSteps.has_job() or joined(store)):
-                warn_of_single_process(training.remedy)
-                return False
+            return store
+        return None
+
+    def start(self, training: Training, **defaults: Any) -> bool:
+        """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
+        self.loader = None
+        if not self.has_store:
+            warn_of_single_process(training.remedy)
+            return False
+        if self._job_store_name is not None:
             self._open = _using_job
         while self._open:
             self._open.pop().close()
@@ -81,6 +112,43 @@ class LocalTraining(LifeCycle):
         self._open.append(self.local)
         self._training, self.unfinished = training, False
         return True
+
+    def register(self, stateful_objects: Iterable[Any]) -> None:
+        """Include the framework's optimizers and schedulers in periodic checkpoints, and load their state from one."""
+        self.local.register_missing_state(*stateful_objects)
+
+    def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:
+        """Arguments and errors: as `LocalSteps.share_data`."""
+        self.loader = self.local.share_data(loader, **arguments)
+        return self.loader
+
+    @property
+    def continues_job(self) -> bool:
+        """Whether this process has the job's state already, so that no checkpoint of the framework may replace it.
+
+        A script that reads the data itself knows its position only from the framework's checkpoint. So for such a
+        script that checkpoint takes precedence over a periodic one.
+        """
+        store = self.local.kvstore
+        return bool(store.replaces or (store.joined_at and self.loader is not None))
+
+    def resumes_from_framework(self, checkpoint: str | None) -> bool:
+        """Return whether all processes have to `restore`, given the name of the checkpoint that this one has found.
+
+        Machines have their own disks, so each may have found another checkpoint, or none. The first replica decides.
+        """
+        if self.continues_job:
+            if checkpoint is not None:
+                log.warning("the job continues at its step %d, so %s is not used", self.local.steps, checkpoint)
+            return False
+        if self.local.group_spans_replicas:
+            return checkpoint is not None
+        if self.local.first_replica_value(checkpoint, "the checkpoint to resume from") is not None:
+            return True
+        if checkpoint is not None:
+            text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
+            log.warning(text, checkpoint, self.local.steps)
+        return False
 
     def update_optimizers(self) -> None:
         """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""
@@ -110,10 +178,15 @@ class LocalTraining(LifeCycle):
         self.local.save_checkpoint(directory, *self._training.replica_state())
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
+        """A replica that is a process group of its own may lack its files. All then continue from the first one's."""
         found = torch.tensor([int(LocalSteps.has_checkpoint(directory))], device=self._training.device)
         if dist.is_initialized():  # also a machine that lacks its files has to take part
             dist.all_reduce(found)
-        if found:
+        has_state = bool(found)
+        if not self.local.group_spans_replicas:
+            has_state, steps = self.local.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
+            strict = False
+        if has_state:
             self.local.load_checkpoint(directory, *self._training.replica_state(), strict=strict)
         else:
             self._restart(str(directory), steps)
