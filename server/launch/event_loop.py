@@ -211,7 +211,9 @@ class EventLoop:
         """Return whether the meaning of an exit depends on the roster. Asking for it may take `ROSTER_TIMEOUT`."""
         if exit.process == SCHEDULER:
             return exit.code == 0  # its final roster shows whether the job has finished
-        if exit.process.role is Role.SERVER or exit.is_withdrawal:
+        if exit.process.role is Role.SERVER:
+            return exit.code != 0 and self._plan.is_elastic  # the training may have finished
+        if exit.is_withdrawal:
             return False
         # The worker may have left the job, or may never have been in it.
         return exit.code != 0 or exit.is_remote or self._plan.is_elastic

@@ -268,8 +268,12 @@ class RemoteWorkers:
     def dismiss(self, exit: Exit) -> None:
         """Let the `join` of a worker that has exited exit too."""
         worker = self.by_node.get(exit.node)
-        if worker is not None:
-            worker.release(structs.replace(worker.assignment, code=0))
+        if worker is None:
+            return
+        last = structs.replace(worker.assignment, code=0)
+        if exit.code != 0:
+            last = structs.replace(last, text=f"{exit}; the job does not restart it")
+        worker.release(last)
 
     def dismiss_unfinished(self, roster: RosterView) -> None:
         """An elastic job has finished: end the workers that were still starting, and let the spares exit."""

@@ -8,6 +8,8 @@
 Each replacement or restart uses one of `--max-restarts`. A worker that fails because a server is lost counts as that
 server. The job also restarts, even without checkpoints, if the scheduler exits with `MUST_RESTART`.
 
+Once the training of an elastic job has finished, only a script that finished it and then fails sets the exit code.
+
 A remote worker's failure alone neither stops the job nor sets its exit code, since users can start another `join`.
 Nobody would do that for a worker that was started through ssh, so `ssh/workers.py` adds that case.
 
@@ -17,6 +19,7 @@ fails the workers, and their launcher restarts the job.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -101,8 +104,12 @@ class RestartPolicy:
         self._plan = plan
         self.restarts_left = restarts_left
         self._workers_replaced_at: list[float] = []
+        self._failed_starts: Counter[str] = Counter()  # by the node of a `join`
 
     def decide(self, exit: Exit, job: Situation) -> Decision:
+        is_late_failure = exit.code != 0 and self._plan.is_elastic and job.roster.has_finished
+        if is_late_failure and exit.process.role is not Role.WORKER:
+            return Continue(f"{exit} after the training")  # the scripts may still be saving the model
         if exit.process.role is Role.SCHEDULER:
             return self._scheduler_exited(exit, job)
         if exit.process.role is Role.SERVER:
@@ -112,7 +119,7 @@ class RestartPolicy:
     def took_part(self, rank: int, roster: RosterView) -> bool:
         """Return whether a remote worker that has exited was part of the job.
 
-        One that fails before the job's first start, as with a misspelt command, only makes room for another attempt.
+        One that fails before the job's first start was not, and neither was a joiner whose slot is still vacant.
         """
         state = roster.state_of(rank)
         if state == SlotState.JOINING:
@@ -177,6 +184,8 @@ class RestartPolicy:
                 return StopJob(too_early, 0.0)
         if exit.code == 0:
             return Continue()
+        if exit.is_remote and not self.took_part(exit.process.rank, job.roster):
+            return self._failed_to_start(exit, job.roster)
 
         halts_job = is_missed and self._halts_job(exit, job)
         counts_as_failure = halts_job or not exit.is_remote
@@ -202,17 +211,37 @@ class RestartPolicy:
             return Continue(message=reason)
         if job.roster.state_of(exit.process.rank) == SlotState.LEFT:
             return Continue(failure=f"{reason} after it had left the job")
-        if not is_missed:
-            return Continue(failure=reason)
-        return self._continue_without(exit, job, reason)
+        if is_missed:
+            return self._continue_without(exit, job, reason)
+        if plan.is_elastic and job.roster.has_finished:
+            return Continue(f"{reason}; the training has finished without it")
+        return Continue(failure=reason)
+
+    def _failed_to_start(self, exit: Exit, roster: RosterView) -> Decision:
+        """Decide on a remote worker that has failed before it was part of the job.
+
+        Its `join` gets as many attempts as the job has restarts left, and uses none of those. Otherwise one misspelt
+        command would take all restarts from the job within seconds.
+        """
+        reason = f"{exit} on its machine"
+        if exit.join_exits or roster.is_final or roster.has_finished:
+            return Continue(reason)
+        if exit.was_cut_off and (self._plan.restarts or self._plan.is_elastic):
+            return Replace(f"{reason}, which stopped responding; restarting it")
+        if self._failed_starts[exit.node] >= self.restarts_left:
+            return Continue(reason)
+        self._failed_starts[exit.node] += 1
+        return Replace(f"{reason} before it had joined; starting a replacement")
 
     def _is_missed(self, exit: Exit, roster: RosterView) -> bool:
         """Return whether the job still needed this worker, so that a replacement or a restart would be of use."""
         rank = exit.process.rank
         if roster.state_of(rank) == SlotState.LEFT:
             return False
+        if self._plan.is_elastic and roster.has_finished:
+            return False
         if exit.is_remote:
-            return self.took_part(rank, roster) and not exit.join_exits and not roster.is_final
+            return not exit.join_exits and not roster.is_final
         if roster.is_final:  # the scheduler has exited first; it was too early only if a lost server failed all workers
             return bool(roster.lost_servers) and roster.all_workers_lost
         return True

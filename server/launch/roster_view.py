@@ -59,6 +59,12 @@ class RosterView:
         return [Process(slot.role, slot.rank) for slot in lost if slot.role is Role.SERVER]
 
     @property
+    def has_finished(self) -> bool:
+        """Whether the training is over: a worker has finished, no other is in the job, and no server was lost."""
+        states = {slot.state for slot in self.slots if slot.role is Role.WORKER}
+        return states - {SlotState.LOST, SlotState.VACANT} == {SlotState.LEFT} and not self.lost_servers
+
+    @property
     def all_workers_lost(self) -> bool:
         """Whether the job is over although no worker has finished."""
         states = {slot.state for slot in self.slots if slot.role is Role.WORKER}

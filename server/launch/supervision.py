@@ -155,12 +155,14 @@ class Supervision:
         actions = self._carry_out(decision, exit, now)
         is_replaced = isinstance(decision, Replace)
         if is_reported and not self.restarts_job:
-            actions.insert(0, Exited(role=process.role, rank=process.rank, code=exit.code, replaced=is_replaced))
-        if not is_replaced:
-            if took_part or exit.code != 0:  # see `finished_ranks`
-                self._exits.append(exit)
-            if exit.is_remote and not self._needs_join(exit):
-                actions.append(Dismiss(exit))
+            is_awaited = is_replaced and took_part  # the job does not stay for a worker that it has never had
+            actions.insert(0, Exited(role=process.role, rank=process.rank, code=exit.code, replaced=is_awaited))
+        if is_replaced:
+            return actions  # without a tick, for which the job would seem to lack the process until it is `started`
+        if took_part or exit.code != 0:  # see `finished_ranks`
+            self._exits.append(exit)
+        if exit.is_remote and not self._needs_join(exit):
+            actions.append(Dismiss(exit))
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:
@@ -342,6 +344,9 @@ class Supervision:
         if self._all_workers_finished():
             self._enter(Phase.DRAINING, now + plan.drain)
             return
+        if self._only_lost_workers_remain():
+            self._enter(Phase.DRAINING, now + plan.grace)
+            return
         if plan.is_elastic or self.local_workers or not plan.local_workers:
             return  # joiners may continue without the local workers
         if plan.remote_workers:
@@ -355,7 +360,8 @@ class Supervision:
         elif now >= self._deadline:
             self._end()
             remaining = ", ".join(map(str, self.alive))
-            return [Say(f"all workers have exited; stopping the remaining processes: {remaining}")]
+            reason = "the training has finished" if self.local_workers else "all workers have exited"
+            return [Say(f"{reason}; stopping the remaining processes: {remaining}")]
         return []
 
     def _tick_grace(self, now: float) -> list[Action]:
@@ -393,6 +399,12 @@ class Supervision:
         if plan.gossip or not plan.remote_workers:  # a gossip job takes any number of workers
             return False
         return len(self.finished_ranks) == plan.remote_workers
+
+    def _only_lost_workers_remain(self) -> bool:
+        """Return whether an elastic job has finished without the local workers that still run. They may never exit."""
+        if not (self.plan.is_elastic and self.roster.is_final and self.roster.has_finished):
+            return False
+        return all(self.roster.state_of(worker.rank) == SlotState.LOST for worker in self.local_workers)
 
     def _set_verdict(self, text: str, code: int) -> None:
         self.verdict = text

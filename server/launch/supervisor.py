@@ -130,8 +130,9 @@ def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: R
         code, text = supervision.exit_code, STOPPING + supervision.verdict
     else:
         code, text = 0, ""
-        if supervision.plan.is_elastic and supervision.roster.is_final:
-            supervision.remote.dismiss_unfinished(supervision.roster)
+        roster = supervision.roster
+        if supervision.plan.is_elastic and (roster.is_final or roster.has_finished):
+            supervision.remote.dismiss_unfinished(roster)
     gateway.join_server.end(
         code,
         text,

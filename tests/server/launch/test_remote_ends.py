@@ -9,7 +9,7 @@ import pytest
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.restart_policy import TOO_FEW
-from kvstore.server.launch.supervision import Phase
+from kvstore.server.launch.supervision import Phase, Say
 from kvstore.shared_types import MUST_RESTART
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, W2, remote_exit, status, supervised
 
@@ -114,6 +114,65 @@ def test_elastic_job_that_finishes_without_its_local_worker_exits_with_0():
     for process in (SCHED, S0):
         supervision.exited(Exit(process, 0), 2.0)
     assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+
+
+def finished(state_of_worker_0):
+    """An elastic job whose scheduler and server have exited, and whose local worker still runs."""
+    supervision = job(initial=1, restarts=2, grace=60.0)
+    supervision.update_roster(status(state_of_worker_0, "left", "vacant", servers=["left"], is_final=True))
+    for process in (SCHED, S0):
+        supervision.exited(Exit(process, 0), 2.0)
+    return supervision
+
+
+@pytest.mark.parametrize("state", ["lost", "vacant"])
+def test_elastic_job_has_finished_even_if_a_local_worker_that_it_lost_fails_afterwards(state):
+    supervision = finished(state)
+    said = supervision.exited(Exit(W0, 1), 30.0)
+    assert said == [Say("worker 0 exited with code 1; the training has finished without it")]
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+
+
+def test_a_lost_worker_is_not_replaced_while_the_scheduler_of_a_finished_elastic_job_exits():
+    supervision = job(initial=1, restarts=2)
+    supervision.update_roster(status("lost", "left", "vacant"))
+    said = supervision.exited(Exit(W0, 1), 30.0)[-1]
+    assert said == Say("worker 0 exited with code 1; the training has finished without it")
+
+
+def test_a_script_that_fails_after_it_has_finished_the_training_fails_the_launch():
+    supervision = finished("left")
+    supervision.tick(1000.0)
+    supervision.exited(Exit(W0, 5), 1000.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 5)
+
+
+def test_a_lost_local_worker_that_hangs_holds_a_finished_elastic_job_only_for_the_grace_period():
+    supervision = finished("lost")
+    assert supervision.tick(61.9) == []
+    assert supervision.tick(62.0) == [Say("the training has finished; stopping the remaining processes: worker 0")]
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 0)
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+@pytest.mark.parametrize("process", [S0, SCHED])
+def test_a_server_or_scheduler_that_fails_after_an_elastic_training_lets_the_script_save(process, restarts):
+    supervision = job(initial=1, restarts=restarts, env={"KVSTORE_CHECKPOINT_DIR": "saved"})
+    supervision.update_roster(status("left", "left", "vacant"))
+    assert supervision.exited(Exit(process, -9), 1.0)[-1] == Say(f"{process} was killed by SIGKILL after the training")
+    supervision.tick(1000.0)
+    assert supervision.phase is Phase.RUNNING
+    for other in list(supervision.alive):
+        supervision.exited(Exit(other, 0), 1000.0)
+    assert (supervision.phase, supervision.exit_code, supervision.restarts_job) == (Phase.OVER, 0, False)
+
+
+def test_a_worker_that_closed_its_store_for_lack_of_a_server_has_not_finished_the_training():
+    supervision = job(initial=1)
+    supervision.update_roster(status("lost", "left", "vacant", servers=["lost"], is_final=True))
+    for process, code in ((SCHED, 0), (S0, 0), (W0, 1)):
+        supervision.exited(Exit(process, code), 1.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
 
 
 def test_elastic_job_that_nobody_joins_in_time_fails_without_a_restart():

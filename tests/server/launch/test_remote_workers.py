@@ -65,6 +65,7 @@ def test_an_exit_is_reported_once_and_a_dismissed_join_makes_room() -> None:
     assert (exit, job.remote.running) == (Exit(W1, 3, "a"), 1)
     assert heartbeat(job, "a", run=1, code=3) == []
     job.remote.dismiss(exit)
+    assert assignments(job)[0].text == "worker 1 exited with code 3; the job does not restart it"
     assert heartbeat(job, "a", run=1, code=3) == []
     heartbeat(job, "c")
     assert ranks(job) == [None, 2, 1]

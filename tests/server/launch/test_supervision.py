@@ -443,9 +443,47 @@ def test_only_a_local_worker_stops_the_job_by_its_failure() -> None:
 def test_a_remote_worker_that_fails_before_the_first_start_uses_no_restart() -> None:
     supervision, exit = running(restarts=1, remote_workers=1), remote_exit(W1, 127)
     supervision.update_roster(NOT_STARTED)
-    assert supervision.exited(exit, 1.0)[-1] == Dismiss(exit)
+    assert [supervision.exited(exit, now)[-1] for now in (1.0, 2.0)] == [Restart(exit), Dismiss(exit)]
+    assert supervision.policy.restarts_left == 1
     supervision.update_roster(None)
     assert supervision.exited(exit, 60.0)[-1] == Restart(exit), "the job may have started since"
+    assert supervision.policy.restarts_left == 0
+
+
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_a_joiner_that_crashes_while_it_starts_is_restarted_but_cannot_use_up_the_restarts(restarts: int) -> None:
+    supervision = running(restarts, remote_workers=1, initial=1)
+    supervision.update_roster(status("active", "vacant"))
+    text = "worker 1 was killed by SIGKILL on its machine"
+    for exit in (Exit(W1, -9, "one join"), Exit(W1, -9, "another")):
+        for _ in range(restarts):
+            # The scheduler would wait for a replacement that it was told of, even at the end of the job.
+            expected = [report(W1, -9), Say(f"{text} before it had joined; starting a replacement"), Restart(exit)]
+            assert supervision.exited(exit, 1.0) == expected
+        assert supervision.exited(exit, 2.0) == [report(W1, -9), Say(text), Dismiss(exit)]
+    assert supervision.policy.restarts_left == restarts
+
+
+def test_a_joiner_whose_link_failed_while_it_started_is_restarted_without_any_restarts() -> None:
+    supervision, exit = running(remote_workers=1, initial=1), remote_exit(W1, 1, was_cut_off=True)
+    supervision.update_roster(status("active", "vacant"))
+    assert supervision.exited(exit, 1.0)[-1] == Restart(exit)
+
+
+@pytest.mark.parametrize(("state", "join_exits"), [("left", False), ("active", True)])
+def test_a_joiner_is_not_restarted_after_the_training_or_without_its_join(state: str, join_exits: bool) -> None:
+    supervision, exit = running(2, remote_workers=1, initial=1), remote_exit(W1, 1, join_exits=join_exits)
+    supervision.update_roster(status(state, "vacant"))
+    assert supervision.exited(exit, 1.0)[-1] == Dismiss(exit)
+
+
+def test_a_job_whose_only_local_worker_was_replaced_still_restarts_for_a_server() -> None:
+    supervision = running(restarts=2, checkpoints="saved", remote_workers=1)
+    assert Restart(Exit(W0, -9)) in supervision.exited(Exit(W0, -9), 1.0)
+    play(supervision, ("started", W0, 1.0), ("tick", 1.1))
+    assert supervision.takes_workers
+    supervision.exited(Exit(S0, -9), 50.0)
+    assert (supervision.restarts_job, supervision.policy.restarts_left) == (True, 0)
 
 
 @pytest.mark.parametrize("restarts", [0, 1])
