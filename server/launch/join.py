@@ -58,6 +58,20 @@ def gossip_warning(config: Config) -> str:
     )
 
 
+def launcher_timeout(config: Config, has_answered: bool, has_finished: bool) -> tuple[float, str]:
+    """Return the seconds to wait for a silent launcher, and the variable that sets them.
+
+    The wait is long if the launcher may still restart the worker: after an outage, or after a reboot of its machine.
+    """
+    if not has_answered:
+        return config.timeout, "KVSTORE_TIMEOUT"
+    tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
+    may_restart = (tolerates_lost_workers or bool(config.snapshot_dir)) and not has_finished
+    if may_restart and config.join_timeout and config.join_timeout > silence_limit(config):
+        return config.join_timeout, "KVSTORE_JOIN_TIMEOUT"
+    return silence_limit(config), "KVSTORE_DEAD_AFTER"
+
+
 class _Join:
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], signals: list[int], gpus: Gpus) -> None:
         self.gpus, self.machine = gpus, this_machine()
@@ -67,6 +81,8 @@ class _Join:
         self.transport, self.wire = ZmqTransport(self.config), Wire()
         self.transport.connect(LAUNCHER, join_gateway(self.config.root_uri, self.config.root_port, LAUNCHER_ROUTE))
         self.assignment = JoinAssignment()
+        self.last_rank: int | None = None  # of the latest worker
+        self.last_local_rank: int | None = None
         self.child: subprocess.Popen[bytes] | None = None
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.display = TransferDisplay(self.config.progress)
@@ -136,6 +152,8 @@ class _Join:
             interrupted=self.interrupted,
             rank=self.config.worker_id,
             local_rank=self.config.local_rank,
+            last_rank=self.last_rank,
+            last_local_rank=self.last_local_rank,
             pieces=pieces,
         )
         self.transport.send(LAUNCHER, self.wire.encode(message))
@@ -195,23 +213,24 @@ class _Join:
         """
         link, silence = self.transport.link(LAUNCHER), time.monotonic() - self.answered_at
         cause = link.problem and link.problem + self._address_hint
-        if link.is_rejected and not self._runs and self._worker_code != 0:
+        has_finished = self._worker_code == 0 and self.assignment.run > 0 and not self.assignment.signal
+        if link.is_rejected and not self._runs and not has_finished:
             raise JoinError(
                 f"cannot reach the launcher at {link.problem}. Ask for the `join` command of its current run"
             )
         problem = cause or f"{self.address}: it does not respond, and may be suspended or overloaded"
-        limit = "" if self._runs else f" for up to {self._timeout:g} s"
+        timeout, setting = launcher_timeout(self.config, self.has_answered, has_finished)
+        limit = "" if self._runs else f" for up to {timeout:g} s"
         text = f"cannot reach the launcher at {problem}; retrying{limit}"
         if text not in self.outage_messages and (cause or (not self.outage_messages and silence > UNEXPLAINED)):
             self.outage_messages.add(text)
             _say(text)
-        if self._runs or silence <= self._timeout:
+        if self._runs or silence <= timeout:
             return True
-        if self._worker_code == 0 and self.assignment.run:
+        if has_finished:
             return False
-        setting = "KVSTORE_DEAD_AFTER" if self.has_answered else "KVSTORE_TIMEOUT"
         raise JoinError(
-            f"giving up after {self._timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time)"
+            f"giving up after {timeout:g} s: cannot reach the launcher at {problem} ({setting} allows more time)"
         )
 
     @property
@@ -223,18 +242,6 @@ class _Join:
         if is_private(self.config.root_uri) and not self.has_answered:
             return " (this address is private: from another network, pass the public one as --address)"
         return ""
-
-    @property
-    def _timeout(self) -> float:
-        """Seconds to wait for a silent launcher. It is long if the launcher may still restart the worker."""
-        config = self.config
-        if not self.has_answered:
-            return config.timeout
-        tolerates_lost_workers = config.min_workers > 0 or not config.num_servers
-        has_finished = self._worker_code == 0 and self.assignment.run > 0
-        if tolerates_lost_workers and not has_finished:
-            return max(silence_limit(config), config.join_timeout or 0.0)
-        return silence_limit(config)
 
     def _stop(self, number: int) -> int:
         """Pass a signal on, and give the worker time to save, until another signal comes."""
@@ -265,6 +272,7 @@ class _Join:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
     def _start_worker(self, assignment: JoinAssignment, resume: str) -> None:
+        self.last_rank, self.last_local_rank = assignment.rank, assignment.local_rank
         variables = environment_of(worker_id=assignment.rank, local_rank=assignment.local_rank, resume=resume)
         variables |= {**self.gpus.of_worker(assignment.local_rank), guard.REMOTE_MARK: self.mark}
         if assignment.rank is None:

@@ -72,6 +72,12 @@ class JoinServer:
             for line in self._workers.take_news():
                 say(line)
 
+    def linger(self) -> None:
+        """Answer heartbeats a little longer. A `join` that misses the answer notices only that the launcher is gone."""
+        deadline = time.monotonic() + CONFIRM_TIMEOUT
+        while self._workers.responding and time.monotonic() < deadline:
+            self.poll(closed_ranks=(), seconds=0.02)
+
     def close(self) -> None:
         self._transport.close()
 

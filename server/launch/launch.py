@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import secrets
 import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from kvstore.errors import ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
 from kvstore.server.cli_tools import set_up_log
-from kvstore.server.launch import supervisor
+from kvstore.server.launch import stored_secret, supervisor
 from kvstore.server.launch.address import PublicAddress, is_unspecified, local_address, split_address
 from kvstore.server.launch.gpus import Gpus, find_gpus
 from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
@@ -68,8 +68,9 @@ def launch(options: Mapping[str, Any]) -> int:
         config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
     remote = config.remote_workers
-    if remote and not (config.secret or config.insecure):
-        env[ENVIRONMENT["secret"]] = secrets.token_urlsafe(16)
+    generates_secret = remote > 0 and not (config.secret or config.insecure)
+    if generates_secret:
+        env[ENVIRONMENT["secret"]] = stored_secret.new_secret()
     if remote and not environment.get(ENVIRONMENT["timeout"]) and 2 * config.dead_after > config.timeout:
         config = structs.replace(config, timeout=2 * config.dead_after)  # else calls would fail during an outage
         env |= environment_of(timeout=config.timeout, peer_timeout=config.peer_timeout)
@@ -99,6 +100,10 @@ def launch(options: Mapping[str, Any]) -> int:
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)
+    if remote > len(slots) and plan.checkpoint_dir and plan.public.listen_port:
+        plan = replace(plan, may_be_relaunched=True)
+        if generates_secret:
+            run = partial(_with_stored_secret, run=run)
     if plan.restarts and not (plan.checkpoint_dir or plan.gossip):
         if here or plan.is_elastic:  # otherwise the model may be on remote workers only
             return _with_temporary_checkpoints(plan, run)
@@ -185,6 +190,34 @@ def _with_temporary_checkpoints(plan: Plan, run: Callable[[Plan], int]) -> int:
             _say(f"--resume {directory} resumes from round {found}")
         else:
             shutil.rmtree(directory, ignore_errors=True)
+    return code
+
+
+def _with_stored_secret(plan: Plan, run: Callable[[Plan], int]) -> int:
+    """Run a job with the secret of the launch that it resumes, so that every `join` that waits can connect."""
+    directory, variable = Path(plan.checkpoint_dir), ENVIRONMENT["secret"]
+    if plan.checkpoint_dir != plan.resume:  # a directory to resume from has to exist
+        with suppress(OSError):
+            directory.mkdir(parents=True, exist_ok=True)
+    if not os.path.isdir(directory):  # noqa: PTH112 (Path raises for a directory that cannot be searched)
+        return run(plan)  # which fails with the reason
+    path, secret = directory / stored_secret.FILE, ""
+    try:
+        secret = stored_secret.read_secret(directory)
+    except OSError as error:
+        _say(f"cannot use the secret in {path}: {error.strerror or error}. The job gets a new token")
+    if not secret:
+        secret = plan.env[variable]
+        try:
+            stored_secret.write_secret(directory, secret)
+        except OSError as error:
+            _say(
+                f"cannot store the job's secret in {path}: {error.strerror or error}. Set {variable}, or else every "
+                "`join` will need a new token after a reboot of this machine"
+            )
+    code = run(replace(plan, env={**plan.env, variable: secret}))
+    if code == 0:  # the token ends with the job
+        stored_secret.remove_secret(directory)
     return code
 
 

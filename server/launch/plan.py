@@ -63,6 +63,7 @@ class Plan:
     prefixed: name the writer of every line; else processes write to the launcher's own output directly.
     dashboard: its port, 0 for any, None for no dashboard. page: its address, once the supervisor listens there.
     resume: the user's `--resume`. What the job resumes from at its current start is in `env`.
+    may_be_relaunched: the same command would resume the job at the same address, so a `join` may wait for that.
     share: what runs here, if the workers belong to another launcher; None: the supervisor runs the whole job.
     scheduler, server: programs of these roles; `--ready-fd N` is appended where the supervisor needs the port.
 
@@ -94,6 +95,7 @@ class Plan:
     dashboard: int | None = None
     page: Address | None = None
     resume: str = ""
+    may_be_relaunched: bool = False
     share: Share | None = None
     scheduler: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "scheduler")
     server: tuple[str, ...] = (sys.executable, "-m", "kvstore.server", "server")

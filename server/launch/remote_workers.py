@@ -30,6 +30,7 @@ from kvstore.shared_types import Role
 SILENT = 5.0  # seconds without a heartbeat after which an outage is shown
 NO_PLACE = "the job has all its workers; waiting to replace one that fails or sends no heartbeat for {:g} s"
 NO_SLOT = "the job has its maximum of {} workers; waiting as a spare until one leaves or is lost"
+AWAITS_RELAUNCH = "the launcher is being shut down; waiting for it to be started again. Ctrl-C ends the wait"
 TOO_LATE = "the training has finished without this worker"
 
 
@@ -46,6 +47,7 @@ class RemoteWorker:
     Attributes:
         node: the id of its connection.
         rank: None while it has no place in the job.
+        ssh_rank: the rank for which the launcher has started it through ssh; None if a user has started it.
         last_ended_run: the latest run whose exit has been reported.
         silence: seconds since its last heartbeat.
         was_cut_off: during this run it was silent for so long that its worker's connections were dropped.
@@ -56,6 +58,7 @@ class RemoteWorker:
     machine: str
     assignment: JoinAssignment
     rank: int | None = None
+    ssh_rank: int | None = None
     local_rank: int = 0
     last_ended_run: int = 0
     silence: float = 0.0
@@ -81,15 +84,19 @@ class RemoteWorkers:
         expects_more: False if the launcher starts all remote workers itself, and will start no more.
     """
 
-    def __init__(self, dead_after: float, machine: str | None = None) -> None:
-        """`dead_after`: see `silence_limit`. `machine`: the launcher's, whose workers have its first local ranks."""
+    def __init__(self, dead_after: float, machine: str | None = None, first_run: int = 1) -> None:
+        """`dead_after`: see `silence_limit`. `machine`: the launcher's, whose workers have its first local ranks.
+
+        `first_run`: a `join` may outlive its launcher, and replaces its worker only if the number of the run changes.
+        So each launcher has to count from another number.
+        """
         self.by_node: dict[str, RemoteWorker] = {}
         self.files: list[tuple[str, int]] = []
         self.expects_more = True
         self._dead_after = dead_after
         self._machine = machine
         self._plan: Plan | None = None  # of the job, while it takes workers
-        self._runs = itertools.count(1)
+        self._runs = itertools.count(first_run)
         self._news: list[str] = []
         self._exits: list[Exit] = []
 
@@ -122,7 +129,7 @@ class RemoteWorkers:
     def receive(self, node: str, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> None:
         """Take a heartbeat. If its sender waits for a rank, it may get one that is not among `closed_ranks`."""
         if node not in self.by_node:
-            self.by_node[node] = RemoteWorker(node, heartbeat.machine, JoinAssignment())
+            self.by_node[node] = RemoteWorker(node, heartbeat.machine, JoinAssignment(), ssh_rank=heartbeat.rank)
         worker = self.by_node[node]
         if worker.silence > SILENT and worker.rank is not None:
             self._news.append(f"{worker} is back after {worker.silence:.0f} s")
@@ -176,27 +183,22 @@ class RemoteWorkers:
         plan = self._plan
         if plan is None:
             return
-        rank = self._free_rank(plan, heartbeat.rank, closed_ranks)
+        rank = self._free_rank(plan, heartbeat, closed_ranks)
         if rank is None:
             worker.assignment = self._wait_as_spare(plan)
             return
         self._evict(plan, rank)
         if heartbeat.local_rank is None:
-            worker.local_rank = self._free_local_rank(plan, worker.machine)
+            worker.local_rank = self._free_local_rank(plan, worker.machine, heartbeat.last_local_rank)
         else:
             worker.local_rank = heartbeat.local_rank
         worker.rank = rank
         self._start(worker)
         self._news.append(f"{worker} has joined; {round_trip_text(heartbeat.round_trip)}")
 
-    def _free_rank(self, plan: Plan, requested: int | None, closed_ranks: Collection[int]) -> int | None:
-        """Return the lowest free rank, or else that of a silent `join`; None if there is neither."""
-        if requested is not None:
-            candidates = range(requested, min(requested + 1, plan.workers))
-        elif plan.gossip:  # it takes any number of workers
-            candidates = range(plan.workers + len(self.by_node))
-        else:
-            candidates = range(plan.workers)
+    def _free_rank(self, plan: Plan, heartbeat: JoinHeartbeat, closed_ranks: Collection[int]) -> int | None:
+        """Return a free rank, or else that of a silent `join`; None if there is neither."""
+        candidates = self._candidates(plan, heartbeat)
         holders = {worker.rank: worker for worker in self.by_node.values()}
         for rank in candidates:
             if rank not in holders and rank not in closed_ranks:
@@ -206,11 +208,22 @@ class RemoteWorkers:
                 return rank
         return None
 
-    def _free_local_rank(self, plan: Plan, machine: str) -> int:
+    def _candidates(self, plan: Plan, heartbeat: JoinHeartbeat) -> list[int]:
+        """Return the ranks that a `join` may get. Its last one comes first, since its files and data go by the rank."""
+        ranks = range(plan.workers)
+        if heartbeat.rank is not None:
+            return [rank for rank in ranks if rank == heartbeat.rank]
+        if plan.gossip:  # it takes any number of workers
+            ranks = range(plan.workers + len(self.by_node))
+        return sorted(ranks, key=lambda rank: rank != heartbeat.last_rank)
+
+    def _free_local_rank(self, plan: Plan, machine: str, last: int | None) -> int:
         neighbors = [worker for worker in self.by_node.values() if worker.machine == machine]
         taken = [worker.local_rank for worker in neighbors if worker.rank is not None]
         if machine == self._machine:
             taken += range(plan.local_workers)
+        if last is not None and last not in taken:
+            return last  # another one's GPU may still be in use, by a worker of the last launcher
         return free_local_rank(taken)
 
     def _evict(self, plan: Plan, rank: int) -> None:
@@ -295,6 +308,17 @@ class RemoteWorkers:
         for worker in self.by_node.values():
             if worker.assignment.code is None:
                 worker.assignment = structs.replace(worker.assignment, **fields)
+
+    def await_relaunch(self, code: int) -> None:
+        """End all workers, but let each `join` stay for the next launcher. That one opens its own ssh sessions."""
+        self._plan = None
+        for worker in self.by_node.values():
+            if worker.assignment.code is not None:
+                continue
+            if worker.ssh_rank is None:
+                worker.release(JoinAssignment(text=AWAITS_RELAUNCH))
+            else:
+                worker.release(JoinAssignment(code=code))
 
     def _start(self, worker: RemoteWorker, text: str = "") -> None:
         plan, rank = self._plan, worker.rank

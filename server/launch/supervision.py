@@ -116,6 +116,7 @@ class Supervision:
         self.restarts_job = False
         self.is_interrupted = False
         self.kills = False
+        self._signals: set[int] = set()
         self._exits: list[Exit] = []  # of the processes that were not replaced
         self._first_failure: tuple[str, int] | None = None  # verdict and exit code, of a job that continued
         self._deadline = math.inf  # of the current phase
@@ -169,6 +170,7 @@ class Supervision:
         """Pass the launcher's signal on to the workers. If they are being stopped already, end the job at once."""
         if self.plan.share is not None:
             return self.abandoned(number)
+        self._signals.add(number)
         if self.phase is Phase.GRACE:
             self._end()
             if self.is_interrupted:  # for the second time
@@ -236,6 +238,16 @@ class Supervision:
     def takes_workers(self) -> bool:
         """Whether a replacement worker can still join this job."""
         return self.phase is Phase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
+
+    @property
+    def expects_relaunch(self) -> bool:
+        """Whether the remote workers should wait for the next launch, because this machine may be rebooting.
+
+        A shutdown sends SIGTERM or SIGHUP. Ctrl-C comes from a user, and ends the job on all machines.
+        """
+        if not self.plan.may_be_relaunched or not self.is_stopped or self.roster_before_stop.has_finished:
+            return False
+        return signal.SIGINT not in self._signals and bool(self._signals & {signal.SIGTERM, signal.SIGHUP})
 
     @property
     def finished_ranks(self) -> set[int]:

@@ -8,6 +8,7 @@ This module holds what lasts across restarts: the dashboard's port, the gateway,
 from __future__ import annotations
 
 import os
+import secrets
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -59,7 +60,7 @@ def supervise(
     """
     config = read_config(plan.environment(SCHEDULER, plan.port, os.environ), required=REQUIRED_FOR_GOSSIP)
     messages = Sink(err)
-    remote = RemoteWorkers(silence_limit(config), this_machine())
+    remote = RemoteWorkers(silence_limit(config), this_machine(), first_run=1 + secrets.randbits(60))
     with ExitStack() as stack:
         endpoint = None
         if plan.has_scheduler:
@@ -124,6 +125,11 @@ def _plan_of_restart(plan: Plan, remote: RemoteWorkers, err: Sink) -> Plan:
 
 def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: Resources, has_crashed: bool) -> None:
     """Send the launch's result to every `join`, and name the workers that the job has lost."""
+    if supervision.expects_relaunch and not has_crashed:
+        supervision.remote.await_relaunch(supervision.exit_code)
+        gateway.join_server.linger()
+        say(resources.err, "every `gradkv join` keeps waiting: run the same command again to resume the job with them")
+        return
     if has_crashed:
         code, text = 1, "the job's launcher has failed"
     elif supervision.is_stopped:

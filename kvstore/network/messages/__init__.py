@@ -64,7 +64,7 @@ __all__ = [
     "Values", "Waiting", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress

@@ -19,6 +19,7 @@ class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
         round_trip: of its link, in seconds.
         interrupted: a signal is stopping `join`.
         rank, local_rank: chosen in advance, by a launcher that started `join` through ssh.
+        last_rank, last_local_rank: those of its latest worker, which another launcher may have started.
         pieces: requests these pieces of `JoinAssignment.files`.
     """
 
@@ -30,6 +31,8 @@ class JoinHeartbeat(Tagged, frozen=True, kw_only=True, tag="join_heartbeat"):
     interrupted: bool = False
     rank: Rank | None = None
     local_rank: Count | None = None
+    last_rank: Rank | None = None
+    last_local_rank: Count | None = None
     pieces: list[Count] = []
 
 

@@ -23,7 +23,7 @@ from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
-from kvstore.server.launch.join import gossip_warning
+from kvstore.server.launch.join import gossip_warning, launcher_timeout
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.token import write_token
 
@@ -236,3 +236,18 @@ postpone(KeyboardInterrupt())"""
 )
 def test_a_gossip_worker_behind_a_tunnel_is_warned_that_it_needs_an_address(settings, warns):
     assert ("set DMLC_NODE_HOST" in gossip_warning(Config(**settings))) == warns
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_answered", "has_finished", "expected"),
+    [
+        ({"snapshot_dir": "saved"}, True, False, (900.0, "KVSTORE_JOIN_TIMEOUT")),
+        ({"min_workers": 1}, True, False, (900.0, "KVSTORE_JOIN_TIMEOUT")),
+        ({}, True, False, (37.0, "KVSTORE_DEAD_AFTER")),
+        ({"snapshot_dir": "saved"}, True, True, (37.0, "KVSTORE_DEAD_AFTER")),
+        ({"snapshot_dir": "saved"}, False, False, (60.0, "KVSTORE_TIMEOUT")),
+    ],
+)
+def test_join_waits_long_for_a_launcher_that_may_restart_its_worker(settings, has_answered, has_finished, expected):
+    config = Config(num_servers=1, gateway=True, join_timeout=900.0, **settings)
+    assert launcher_timeout(config, has_answered, has_finished) == expected

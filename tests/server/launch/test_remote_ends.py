@@ -188,3 +188,25 @@ def test_only_worker_0_leaving_an_elastic_job_before_the_first_round_gives_a_fre
     supervision.exited(remote_exit(worker, 0, is_withdrawal=True, vacates=vacates), 0.5)
     supervision.exited(Exit(SCHED, MUST_RESTART), 1.0)
     assert supervision.restarts_job == restarts
+
+
+@pytest.mark.parametrize(
+    ("signals", "state", "may_be_relaunched", "expected"),
+    [
+        ([signal.SIGTERM], "active", True, True),
+        ([signal.SIGHUP, signal.SIGTERM], "active", True, True),
+        ([signal.SIGINT], "active", True, False),
+        ([signal.SIGTERM, signal.SIGINT], "active", True, False),
+        ([signal.SIGTERM], "left", True, False),
+        ([signal.SIGTERM], "active", False, False),
+    ],
+)
+def test_remote_workers_wait_for_a_machine_that_is_shut_down_while_they_train(
+    signals, state, may_be_relaunched, expected
+):
+    supervision = job(may_be_relaunched=may_be_relaunched)
+    supervision.update_roster(status(state, state, state))
+    for number in signals:
+        supervision.signalled(number, 1.0)
+    supervision.update_roster(status("left", "left", "left"))  # scripts may close their stores on the signal
+    assert supervision.expects_relaunch == expected

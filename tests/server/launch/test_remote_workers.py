@@ -10,7 +10,7 @@ import pytest
 from kvstore.network.messages import Exited, JoinAssignment, JoinHeartbeat
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.remote_workers import NO_PLACE, RemoteWorkers
+from kvstore.server.launch.remote_workers import AWAITS_RELAUNCH, NO_PLACE, RemoteWorkers
 from kvstore.server.launch.supervision import Dismiss, Supervision
 from kvstore.shared_types import Role
 from tests.server.launch.jobs import NOT_STARTED, S0, W0, W1, status, supervised
@@ -196,3 +196,20 @@ def test_the_launcher_waits_for_a_join_until_it_leaves_or_is_given_up():
         assert job.remote.responding
         job.remote.tick(1.0)
     assert not job.remote.responding
+
+
+def test_a_join_that_outlived_its_launcher_gets_a_new_run_and_its_last_ranks_if_they_are_free():
+    job = supervised(replace(PLAN, workers=4, remote_workers=3), RemoteWorkers(10.0, first_run=500))
+    assert heartbeat(job, "b", run=2, code=1, last_rank=2, last_local_rank=1) == [], "that exit is not this job's"
+    heartbeat(job, "a", run=1, last_rank=1, last_local_rank=0)
+    heartbeat(job, "c", run=3, last_rank=2, last_local_rank=1)
+    given = [(assignment.run, assignment.rank, assignment.local_rank) for assignment in assignments(job)]
+    assert (given, job.remote.running) == ([(500, 2, 1), (501, 1, 0), (502, 3, 2)], 3)
+
+
+def test_only_a_join_that_a_user_has_started_waits_for_the_next_launcher():
+    job = arrived("a")
+    heartbeat(job, "ssh", rank=2)
+    job.remote.await_relaunch(143)
+    heartbeat(job, "a")
+    assert assignments(job) == [JoinAssignment(text=AWAITS_RELAUNCH), JoinAssignment(code=143)]
