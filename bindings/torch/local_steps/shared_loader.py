@@ -69,8 +69,9 @@ class DataSettings:
 class SharedLoader:
     """This process's batches in a job whose processes share the data. Its properties are equal on all of them.
 
-    With `epochs`, the n-th pass ends with the job's n-th epoch. It is empty if the job is past that, as for a worker
-    that has joined or resumed. With `steps`, a pass lasts until that step.
+    With `epochs`, a pass lasts until the end of the job's current epoch, and passes after the last one are empty. So a
+    worker that has joined or resumed may count its epochs from 0 or from `int(epoch)`. With `steps`, a pass lasts until
+    that step.
     """
 
     def __init__(self, loader: DataLoader[Any], settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
@@ -82,7 +83,6 @@ class SharedLoader:
         self._size = len(loader.dataset)
         options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
         self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
-        self._next_pass = 0
 
     @property
     def epoch(self) -> float:
@@ -117,8 +117,7 @@ class SharedLoader:
         return position
 
     def set_epoch(self, epoch: int) -> None:
-        """Make the next pass that of this epoch, counted from 0. Only a script that skips passes needs it."""
-        self._next_pass = epoch
+        """Does nothing: the job counts the epochs, and shuffles each."""
 
     def batches(self, until_epoch: float = math.inf) -> Iterator[Any]:
         """Yield the batches of whole steps, until the job ends or has trained so many epochs.
@@ -133,10 +132,10 @@ class SharedLoader:
                 yield next(batches)
 
     def __iter__(self) -> Iterator[Any]:
-        self._next_pass += 1
-        if self._settings.epochs is None or self._next_pass >= self._settings.epochs:
+        next_epoch = math.floor(self.epoch) + 1
+        if self._settings.epochs is None or next_epoch >= self._settings.epochs:
             return self.batches()
-        return self.batches(until_epoch=self._next_pass)
+        return self.batches(until_epoch=next_epoch)
 
     def __len__(self) -> int:
         """An estimate of the batches in a pass, for progress bars."""

@@ -37,8 +37,7 @@ class Script:
         )
 
     def train(self, until=None):
-        for epoch in range(self.epochs):
-            self.loader.set_epoch(epoch)
+        for _ in range(self.epochs):
             for number, batch in enumerate(self.loader, 1):
                 self.seen.setdefault(self.local.steps, []).extend(batch.tolist())
                 if number % self.accumulation == 0:
@@ -103,7 +102,7 @@ def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job
         list(pool.map(Script.train, [first, joiner]))
     counted = dict(islice(joiner.rates.items(), 1, None))  # its first step only catches up
     assert len(counted) > 30 and counted == pytest.approx({step: first.rates[step] for step in counted})
-    assert joiner.epoch_ends[0] >= 64 and joiner.local.steps == first.local.steps
+    assert joiner.epoch_ends == [first.local.steps] * 2
     assert joiner.net.bias.tolist() == first.net.bias.tolist()
 
 
