@@ -7,6 +7,7 @@ from pathlib import Path
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.compat.consensus import Exchange, agreement_exchange
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.values.dtypes import NDArray
@@ -23,17 +24,21 @@ class Checkpoints:
         elastic: whether workers may join and leave the job (`--max-workers`).
         lacks_own_checkpoint: whether this worker enters the training midway without a checkpoint of its own: a
             replacement, or one that had no file in the checkpoint from which an elastic job resumed.
+        resumes_without_file: whether this worker resumed without a file of its own, in any kind of job.
+        steps: lets `LocalSteps` choose the step that a periodic checkpoint holds.
     """
 
     periodic = False
     resuming = False
     elastic = False
     lacks_own_checkpoint = False
+    resumes_without_file = False
 
     def __init__(self, save: Callable[[Path], None] | None = None) -> None:
         """`save` is the store's, for `save_servers`. A subclass that overrides that method passes none."""
         self.user_state: UserState = {}
         self.registry = Registry()
+        self.steps = StepCheckpoints()
         self._save = save
         self._group: Group = SingleProcessGroup()
 
@@ -44,7 +49,7 @@ class Checkpoints:
 
     @property
     def periodic_due(self) -> bool:
-        """Whether a periodic checkpoint is taken at the first push of the next step."""
+        """Whether a periodic checkpoint is taken at the first push of the next step. Never under `LocalSteps`."""
         return False
 
     @property

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from weakref import WeakMethod, WeakValueDictionary
 
@@ -17,6 +17,9 @@ from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
+
+UNSENT_PROGRESS = "kept state of unsent progress/"
+"""Begins the names of arrays that `LocalSteps` adds to a worker's periodic checkpoint. They belong to no entry."""
 
 
 @dataclass
@@ -60,12 +63,17 @@ class Registry:
     def after_load(self, method: Callable[[Checkpoint], None]) -> None:
         self._listeners.append(WeakMethod(method))
 
-    def states(self, replicated: bool, periodic: bool = False) -> dict[str, NDArray]:
-        """Serialize the replicated entries, or the others. Raises CheckpointError if one cannot be serialized."""
+    def states(
+        self, replicated: bool, periodic: bool = False, names: Collection[str] | None = None
+    ) -> dict[str, NDArray]:
+        """Serialize the replicated entries, or the others; all of them, or those with these `names`.
+
+        Raises CheckpointError if one cannot be serialized.
+        """
         states = {}
         for name, entry in list(self._entries.items()):
             serialize = entry.serialize_periodic if periodic else entry.serialize
-            if serialize is not None and entry.replicated == replicated:
+            if serialize is not None and entry.replicated == replicated and (names is None or name in names):
                 try:
                     states[name] = serialize()
                 except KVStoreError as error:
@@ -86,7 +94,9 @@ class Registry:
     def finish_load(self, checkpoint: Checkpoint, source: str, rank: int) -> None:
         """Warn of state that only the checkpoint or only the script has, and call the `after_load` methods."""
         entries, saved = dict(self._entries), checkpoint.registered
-        self.unclaimed = {name: state for name, state in saved.items() if name not in entries}
+        self.unclaimed = {
+            name: state for name, state in saved.items() if name not in entries and not name.startswith(UNSENT_PROGRESS)
+        }
         if USER_STATE not in checkpoint.extra:  # written when `save` held keys only: the script restores the rest
             return
         if missing := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:

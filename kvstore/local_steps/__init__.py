@@ -7,6 +7,7 @@
 | `partition` | the fragments of the model, and which of them are due at a step |
 | `fragment`, `round` | the life cycle of a round |
 | `catch_up`, `step_count` | the step at which a joiner, a late worker or a resumed job continues |
+| `periodic` | the step that a periodic checkpoint holds |
 | `external_updates` | warnings about weights that were loaded, not trained |
 | `balance`, `sampling` | two piggybacks: the workers' speeds, and the ledger of `ElasticSampler` |
 | `outer`, `spectral` | the outer optimizer |

@@ -43,6 +43,7 @@ from kvstore.local_steps.fragment import Fragment
 from kvstore.local_steps.outer import Merge, outer_optimizer
 from kvstore.local_steps.ownership import check_owner, take_over
 from kvstore.local_steps.partition import Partition
+from kvstore.local_steps.periodic import PeriodicSteps
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     aliased,
@@ -191,7 +192,12 @@ class LocalSteps:
             self.steps = job_step
         elif kv.joined_at:
             self.steps = steps_after(kv, kv.joined_at, every)
-        self.start = write(arrays, self._fragments.global_weights().items())
+        self._periodic = PeriodicSteps(kv, self._fragments, every, delay)
+        if kv.checkpoints.resuming and self.steps and fragments > 1:
+            self._synced = False  # also on a worker that has no unsent progress, since others may
+            for fragment in self._fragments:
+                fragment.local_steps = self.steps - fragment.last_start(self.steps)
+        self.start = write(arrays, self._periodic.resumed_weights().items())
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -219,6 +225,7 @@ class LocalSteps:
             caught_up = self._enter_rounds(arrays)
             if caught_up is not None:
                 return caught_up
+        self._periodic.before_step()
         if not self._catch_up.has_announced:
             self._catch_up.announce([], self.steps)
         steps, starting, ending = self._schedule()
@@ -232,17 +239,24 @@ class LocalSteps:
 
         if self._balancer is not None:
             self._balancer.stop_timer()
+        first = self._fragments.first
         try:
             with self._synchronizing():
                 if starting:
-                    # With `balance`, this step may have passed the count at which their rounds begin.
-                    due_at = max(fragment.last_start(steps) for fragment in starting)
-                    self._catch_up.announce(starting, due_at)
-                for fragment in starting:
-                    fragment.start_round(weights, steps, self.frozen, borrow=self.delay == 0)
-                if self._fragments.first in starting:
-                    record_round(self.kvstore, steps)
+                    try:
+                        self._periodic.complete()
+                        if first in starting:
+                            self._periodic.announce(steps)
+                    finally:  # also after Ctrl-C, since all ranks must begin the same rounds
+                        # With `balance`, this step may have passed the count at which their rounds begin.
+                        self._catch_up.announce(starting, max(fragment.last_start(steps) for fragment in starting))
+                        for fragment in starting:
+                            fragment.start_round(weights, steps, self.frozen, borrow=self.delay == 0)
+                        if first in starting:
+                            record_round(self.kvstore, steps)
                 arrays = self._end_rounds(ending, arrays, weights)
+            if first in starting and self._periodic.checkpoints.enabled and not self._catch_up.is_behind:
+                self._periodic.copy(steps, self._validate(arrays))
             return self._catch_up_if_behind(arrays)
         finally:
             if self._balancer is not None:
@@ -276,6 +290,7 @@ class LocalSteps:
                 return arrays
 
             weights = self._validate(arrays)
+            self._periodic.complete()
             self._phase = _Phase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._fragments if fragment.global_weights]
@@ -334,7 +349,9 @@ class LocalSteps:
         New arrays, and those with a different shape or dtype, get rank 0's values. The others are not affected. The
         result is as in `step`, and the errors are as in the constructor.
         """
-        added = self._fragments.rebind(flatten(arrays))
+        named = flatten(arrays)
+        self._periodic.complete()
+        added = self._fragments.rebind(named)
         return write(arrays, added.items())
 
     def state_dict(self) -> dict[str, Any]:
@@ -352,6 +369,7 @@ class LocalSteps:
         """
         if not isinstance(state, Mapping) or not isinstance(state.get("steps"), int) or "sent" not in state:
             raise wrong_parameter("LocalSteps", "state", state, "the result of state_dict")
+        self._periodic.checkpoints.discard()
         self._fragments.pull()
         self.steps = state["steps"]
         self._catch_up.has_announced = False
@@ -375,12 +393,12 @@ class LocalSteps:
 
     def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
         """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
-        if self._balancer is None:
-            steps = self.steps + 1
-        else:
-            steps = self._balancer.next_step(self.steps)
-        starting, ending = self._fragments.due(self.steps, steps, self.delay)
+        steps = self._next_step(self.steps)
+        starting, ending = self._fragments.due(self.steps, steps, self._next_step(steps), self.delay)
         return steps, starting, ending
+
+    def _next_step(self, steps: int) -> int:
+        return steps + 1 if self._balancer is None else self._balancer.next_step(steps)
 
     def _count_step(self, steps: int, weights: Mapping[Key, Any]) -> None:
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
@@ -435,6 +453,7 @@ class LocalSteps:
                 fragment.wait()
         arrays = write(arrays, self._fragments.reset())
         self.times_left_out += 1
+        self._periodic.checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
         text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
         log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
@@ -447,6 +466,7 @@ class LocalSteps:
     def _enter_rounds(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any] | None:
         """Catch up, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
+        self._periodic.checkpoints.discard()
         with held():
             entry = self._catch_up.enter(self.steps)
             self.catch_ups += 1

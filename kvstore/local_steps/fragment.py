@@ -109,6 +109,7 @@ class Fragment:
         try:
             handle.wait()
         except KVStoreError as error:
+            self._kv.checkpoints.steps.discard()  # a checkpoint that waits for its `write` counts on this round
             if is_aborted(error):
                 self._undo(round)
             if isinstance(error, NonFiniteError):
@@ -117,8 +118,29 @@ class Fragment:
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates, round.tolerances = {}, {}
         round.discard_if_left_out()
+        self._read_tables(round)
+
+    @property
+    def awaits_tables(self) -> bool:
+        """Whether a round is pending whose result the piggybacks have not seen."""
+        return self.pending is not None and not self.pending.has_read_tables
+
+    def read_tables_early(self) -> None:
+        """Wait for the round in flight, and give its result to the piggybacks only. An error is left to `wait`."""
+        round = self.pending
+        if round is not None and round.handle is not None and round.join() is None:
+            self._read_tables(round)
+
+    def _read_tables(self, round: Round) -> None:
+        if round.has_read_tables:
+            return
+        round.has_read_tables = True
+        checkpoints = self._kv.checkpoints
+        before = dict(checkpoints.user_state)
         for piggyback in self.piggybacks:
             piggyback.after_round()
+        # What the piggybacks record now describes the step at which the round began.
+        checkpoints.steps.amend({name: new for name, new in checkpoints.user_state.items() if before.get(name) != new})
 
     @property
     def left_out(self) -> str | None:
@@ -177,7 +199,7 @@ class Fragment:
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:
         """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""
-        arrived = self.pending is not None and not aborted
+        arrived = self.awaits_tables and not aborted
         states = {piggyback.name: piggyback.state(arrived) for piggyback in self.piggybacks}
         return {name: state for name, state in states.items() if state is not None}
 
@@ -196,8 +218,12 @@ class Fragment:
         """Return the weights from which the next pseudo-gradient counts."""
         if key in self.external_updates:
             return self.external_updates[key]
+        return self.pushed_weights(key)
+
+    def pushed_weights(self, key: Key) -> NDArray:
+        """Return the weights up to which the servers have this worker's progress."""
         if self.pending is not None and key in self.pending.sent:
-            return self.pending.sent[key]  # the progress up to there has been pushed
+            return self.pending.sent[key]
         return self.global_weights[key]
 
     def _contribution(self, sent: Mapping[Key, NDArray], norms: Mapping[Key, float]) -> Contribution | None:

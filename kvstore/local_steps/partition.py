@@ -42,8 +42,11 @@ class Partition:
     def __len__(self) -> int:
         return len(self._fragments)
 
-    def due(self, steps: int, next_steps: int, delay: int) -> tuple[list[Fragment], list[Fragment]]:
-        """Return the fragments whose round begins in the step between these counts, and those whose round ends."""
+    def due(self, steps: int, next_steps: int, after_next: int, delay: int) -> tuple[list[Fragment], list[Fragment]]:
+        """Return the fragments whose round begins in the step from `steps` to `next_steps`, and those whose round ends.
+
+        `after_next` is the count one more step later.
+        """
         starting, ending = [], []
         for fragment in self:
             if not fragment.global_weights and not fragment.piggybacks:
@@ -54,7 +57,9 @@ class Partition:
             if starts:
                 starting.append(fragment)
             has_round = starts or fragment.pending is not None
-            if has_round and next_steps >= start + delay:
+            # With `balance`, a slow worker may have no step between the end of the delay and the next round.
+            is_last_chance = fragment.last_start(after_next) > start
+            if has_round and (next_steps >= start + delay or is_last_chance):
                 ending.append(fragment)
         return starting, ending
 

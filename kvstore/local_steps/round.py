@@ -30,6 +30,8 @@ class Round:
     """The preceding round, if its result was never applied. It is pending again if this one is aborted."""
     contribution: Contribution | None = None
     """What the servers judge it by, if they may leave it out."""
+    has_read_tables: bool = False
+    """Whether the piggybacks have had their `after_round`."""
 
     @property
     def left_out(self) -> str | None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import cached_property, partial
 from typing import Any
 
@@ -20,7 +19,6 @@ from kvstore.bindings.torch.parameters import (
 from kvstore.bindings.torch.store import BindingKeys
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import Entry
-from kvstore.errors import KVStoreError
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -40,7 +38,7 @@ class RegisteredState:
         self._entries: list[Entry] = []
         self._warned = False
         self._copies: dict[int, NDArray] = {}
-        """Serialized states by index. If `replicated`, the last ones, to reuse memory; else from `round_ended`."""
+        """If `replicated`, the last serialized states by index, to reuse their memory."""
         if replicated:  # no server holds the weights then
             self.add(NamedTensors(lambda: parameters.tensors, parameters.frozen))
 
@@ -73,7 +71,7 @@ class RegisteredState:
     def _register(
         self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
     ) -> None:
-        store, name, restore = self._store, f"{self._prefix}kept state {name}", partial(deserialize_into, stateful)
+        store, name, restore = self._store, self._entry_name(name), partial(deserialize_into, stateful)
         entry = Entry(label, replicated, partial(serialize, stateful), restore)
         if self._checkpoints.periodic:  # otherwise avoid the reference cycle, which would delay freeing a model
             entry.serialize_periodic = periodic
@@ -89,6 +87,9 @@ class RegisteredState:
         elif store.joined_at:
             text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"
             log.warning(text, store.rank, store.joined_at, label)
+
+    def _entry_name(self, name: str) -> str:
+        return f"{self._prefix}kept state {name}"
 
     def add_to_save(self, name: str, state_dict: Callable[[], Any]) -> Any:
         """Include more of this worker's state in `save` only. Return it if the job resumed from such a file, or None.
@@ -129,24 +130,23 @@ class RegisteredState:
         """Free what a replacement has read; call it once training has begun."""
         vars(self).pop("_latest_states", None)
 
-    def round_ended(self) -> None:
-        """Serialize now for a periodic checkpoint of this round, because the state changes before the next push."""
-        self._copies = {}
-        if self._checkpoints.periodic_due:
-            with contextlib.suppress(KVStoreError):  # it fails again at that push, and is logged there
-                self._copies = dict(enumerate(map(serialize, self.objects)))
+    def copy_again(self, objects: Collection[Any]) -> None:
+        """Replace the state of these registered objects in the periodic checkpoint that waits to be written."""
+        chosen = set(map(id, objects))
+        names = [self._entry_name(str(index)) for index, stateful in enumerate(self.objects) if id(stateful) in chosen]
+        self._checkpoints.steps.copy_again(names)
 
     def _serialize_periodic(self, index: int) -> NDArray:
         self._warn_of_forgotten_scheduler()
         if not self._replicated:
-            return self._copies.pop(index) if index in self._copies else serialize(self.objects[index])
+            return serialize(self.objects[index])
         self._copies[index] = serialize(self.objects[index], self._copies.get(index))
         return self._copies[index]
 
     def _warn_of_forgotten_scheduler(self) -> None:
         groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]
         scheduled = any("initial_lr" in group for group in groups)  # a scheduler adds this entry
-        if scheduled and not self._warned and not any(hasattr(stateful, "get_last_lr") for stateful in self.objects):
+        if scheduled and not self._warned and not any(map(is_scheduler, self.objects)):
             self._warned = True
             log.warning("a resumed job would restart the learning-rate schedule: call register_state(scheduler)")
 
@@ -183,6 +183,11 @@ def is_shareable(stateful: Any) -> bool:
     return isinstance(
         stateful, NamedTensors | torch.nn.Module | torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler
     )
+
+
+def is_scheduler(stateful: Any) -> bool:
+    """Whether this is a learning-rate scheduler of any kind, or a framework's wrapper of one."""
+    return hasattr(stateful, "get_last_lr")
 
 
 def is_schedule(stateful: Any) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from kvstore.bindings.torch.broadcast import equalize_workers
+from kvstore.bindings.torch.checkpoint.late_schedulers import LateSchedulers
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
 from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
@@ -25,13 +26,14 @@ from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
+from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.step_count import record_round, steps_after
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.arrays import Template, like
+from kvstore.values.arrays import Template, host_view, like
 from kvstore.values.dtypes import NDArray
-from torch import Tensor, as_tensor, nn
+from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
 
@@ -83,7 +85,7 @@ class Worker:
             raise
         self._local.recovery = RECOVERY
         self._times_left_out = 0
-        self._earlier_step_jumps = int(store.checkpoints.lacks_own_checkpoint)
+        self._earlier_step_jumps = int(store.checkpoints.lacks_own_checkpoint or store.checkpoints.resumes_without_file)
         self.ledger: LedgerPiggyback | None = None
         _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
@@ -96,6 +98,7 @@ class Worker:
         self._rounds = 0
 
         self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
+        self._late_schedulers: LateSchedulers | None = None
         excluded_keys = copy.copy(self._keys)
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
@@ -175,17 +178,22 @@ class Worker:
             )
 
     def step(self) -> None:
+        if self._late_schedulers is not None:
+            self._late_schedulers.close()
+            self._late_schedulers = None
         if not self.syncs_next:
             self._local.step(self._tensors())
             return
         self._before_round()
         self._local.step(self._tensors())
         self._after_round()
-        if self.steps % self.sync_every == 0:
-            self._capture_registered_state()
+        if self.steps % self.sync_every == 0 and self.kvstore.checkpoints.steps.has_copy:
+            self._late_schedulers = LateSchedulers(self._registered_state)
 
     def finish(self) -> None:
         """Take the last round. `equalize` has to follow."""
+        if self._late_schedulers is not None:
+            self._late_schedulers.copy_if_changed()
         self._before_round()
         self._local.finish(self._tensors())
         self._after_round()
@@ -206,7 +214,7 @@ class Worker:
     def equalize(self) -> None:
         """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
         self._written.update(self._parameters.tensors, self._final_state.equalize())
-        self._capture_registered_state()
+        self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
     def equalize_frozen(self, names: Iterable[str]) -> None:
@@ -239,6 +247,7 @@ class Worker:
         self._checkpoint_check.check_now(self.kvstore.group)
         self.release_keys(include_trained=True)
         self._keys.release()
+        self.kvstore.checkpoints.steps.release()
 
     def release_keys(self, include_trained: bool = False) -> dict[Key, NDArray]:
         """Empty the keys of parameters that are no longer trained, and return their new values."""
@@ -304,6 +313,8 @@ class Worker:
         if self._local.times_left_out > self._times_left_out:
             self._times_left_out = self._local.times_left_out
             recover(self._parameters, self._optimizers)
+            if self.steps % self.sync_every == 0:  # a checkpoint of this step gets the repaired state
+                self.kvstore.checkpoints.steps.copy_again()
         self._checkpoint_check.after_round()
 
     def _count_bytes(self) -> dict[str, int]:
@@ -311,10 +322,6 @@ class Worker:
         stats = self.kvstore.stats()
         of_facts = stats["keys"].get(self.facts.key, {})
         return {name: stats["total"][name] - of_facts.get(name, 0) for name in _BYTE_COUNTERS}
-
-    def _capture_registered_state(self) -> None:
-        self._registered_state.round_ended()
-        self._excluded_state.round_ended()
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
@@ -330,8 +337,9 @@ class Worker:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
         progress = self._registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
-            weights = self.kvstore.pull(self.trained_names)
-            tensors = list(zip(self._parameters.tensors, map(as_tensor, weights), strict=True))
+            pulled = zip(self.trained_names, self.kvstore.pull(self.trained_names), strict=True)
+            weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
+            tensors = [(name, like(_host_template(array), array)) for name, array in weights.items()]
             counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.sync_every)}
             progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
         self.restore(progress)

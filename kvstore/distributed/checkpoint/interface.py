@@ -18,6 +18,7 @@ from kvstore.distributed.checkpoint.load import Loader
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.save import Saver
+from kvstore.distributed.checkpoint.steps import DistStepCheckpoints
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
@@ -64,10 +65,13 @@ class DistCheckpoints(Checkpoints):
             self.round_offset = checkpoint.round
             if not replacement:
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint))
-                self.lacks_own_checkpoint = self.elastic and bool(self.resumption.restorer.own_file_problem)
+                self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
+                self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
         self._writer = PeriodicWriter(self._worker(), config, state_machine, self.round_offset, self.periodic and sync)
+        if self._writer.enabled:
+            self.steps = DistStepCheckpoints(self._worker(), self._writer, lambda: self.user_state, locked)
 
     @property
     def periodic_due(self) -> bool:
@@ -127,6 +131,7 @@ class DistCheckpoints(Checkpoints):
 
     def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
         self._barrier()
+        self.steps.discard()
         return Loader(self._worker(), path, values).load()
 
     def _worker(self) -> WorkerState:

@@ -6,6 +6,8 @@ then define the same moment for all ranks, also for keys that are not pushed in 
 The lowest live rank leads: it tells the servers to write. The others save their own state at the same moment, so the
 leader announces the checkpoint one round earlier. Servers forward the announcement ahead of that round's values, so
 every worker that has pulled them has it.
+
+`LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`).
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import (
@@ -39,16 +43,35 @@ from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
 from kvstore.shared_types import Key
+from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
 from kvstore.values.state import VALUE
 
 log = logging.getLogger("kvstore")
+T = TypeVar("T")
 
 SHORTEST_INTERVAL, LONGEST_INTERVAL = 2.0, 30.0
 """Seconds between two checkpoints, unless the user sets a number of rounds. Within these bounds, it is one second per
 megabyte of values: a failure costs the rounds since the last checkpoint, and a small model is cheap to write."""
 WRITE_TIMEOUT = 600.0
 """Seconds beyond the usual timeout that servers have to write their files."""
+
+
+@dataclass
+class Copy:
+    """One worker's copy of the state that changes between pushes, for the checkpoint of round `number`.
+
+    Attributes:
+        leads: whether this worker tells the servers to write.
+        model: the replicated registered state, if it leads.
+        own: its own registered state. None: it writes no file of its own.
+    """
+
+    number: int
+    leads: bool
+    user_state: UserState
+    model: dict[str, NDArray] = field(default_factory=dict)
+    own: dict[str, NDArray] | None = field(default_factory=dict)
 
 
 class PeriodicWriter:
@@ -59,6 +82,8 @@ class PeriodicWriter:
     ) -> None:
         """`round_offset`: the rounds of the training before this job."""
         self.enabled = enabled
+        self.follows_pushes = True
+        """Whether `before_push` finds the moment of a checkpoint."""
         self._worker, self._calls, self._rank = worker, worker.calls, worker.rank
         self._state_machine = state_machine
         self._folder = Path(config.snapshot_dir)
@@ -70,8 +95,8 @@ class PeriodicWriter:
         self._round, self._step_began = -1, 0.0
         """The rounds of this job before the current step, and the time of its first push."""
         self._pushed_in_step: set[Key] = set()
-        self._announced = -1
-        """The round of this job for which this worker last announced a checkpoint."""
+        self._announced: set[int] = set()
+        """The moments for which this worker has announced a checkpoint that it has not copied yet."""
         self._pinned: list[Entry] = []
         """A resumed script needs the state of objects that it has since discarded, so their entries stay alive."""
         self._copied_bytes = 0
@@ -89,11 +114,11 @@ class PeriodicWriter:
     @property
     def due(self) -> bool:
         """Whether a checkpoint follows the current step."""
-        return self._round + 1 in (self._announced, *self._state_machine.snapshot_rounds)
+        return self.follows_pushes and self._round + 1 in (*self._announced, *self._state_machine.snapshot_rounds)
 
     def before_push(self, pushed: Sequence[DistKey], user_state: UserState) -> None:
         """If a step begins with this push, take the checkpoint that was announced, and announce one that is due."""
-        if not (self.enabled and pushed):
+        if not (self.enabled and self.follows_pushes and pushed):
             return
         ahead = max(pushed, key=lambda key: key.round)
         if ahead.round <= self._round:
@@ -101,32 +126,30 @@ class PeriodicWriter:
             return
         ended = range(self._round + 1, ahead.round + 1)  # several, where rounds were left out without a push
         self._round, self._step_began, self._pushed_in_step = ahead.round, time.monotonic(), set()
-        self._writers = [writer for writer in self._writers if writer.is_alive()]
-        busy = bool(self._writers) or (self._writing is not None and not self._writing.done())
-        leads = self._announced in ended and not busy
-        # The leader does not know how far the others are with their files, so they may be one behind.
-        follows = any(round in ended for round in self._state_machine.snapshot_rounds) and len(self._writers) <= 1
         number = ahead.rounds_in_all
-        if leads or follows:
-            _logging_failure(number, partial(self._take, number, user_state, leads))
+        copy = self.copy_if_announced(ended, number, user_state)
+        if copy is not None:
+            self.write(copy)
         elif self._rank == 0 and 1 in ended:
             # The optimizer has its state now. A trial run reports at once what cannot be serialized, and allocates the
             # memory for later copies during warm-up: fresh pages cost more than the copying does.
             _logging_failure(number, partial(self._worker.registry.states, replicated=True, periodic=True))
-        if self._is_time(number + 1, busy or leads):
-            self._last_round, self._last_time = number + 1, self._step_began
-            self._announce(number + 1, busy)
+        self.announce_if_due(number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
 
     def skip_missed(self) -> None:
         """After catching up, take no checkpoint that was announced for a round which this worker has missed."""
         self._round = max(self._round, *(key.round - 1 for key in self._worker.keys.values()))
 
-    def _announce(self, number: int, busy: bool) -> None:
-        """Tell all workers that a checkpoint follows this step, if this is the lowest live rank."""
+    def announce_if_due(self, number: int, moment: int, has_just_led: bool = False) -> None:
+        """If round `number` should have a checkpoint, the lowest live rank tells all workers to copy at `moment`."""
+        busy, now = self._is_busy(), time.monotonic()
+        if not self._is_time(number, now, busy or has_just_led):
+            return
+        self._last_round, self._last_time = number, now
         member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
             return
-        if busy:
+        if busy and not has_just_led:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)
         elif self._state_machine.member.holds_model and not self._folder.is_dir():
             log.warning(
@@ -136,8 +159,8 @@ class PeriodicWriter:
                 self._folder,
             )
         else:
-            self._announced = self._round + 1
-            message = AnnounceSnapshot(sequence=0, rank=self._rank, round=self._announced)
+            self._announced.add(moment)
+            message = AnnounceSnapshot(sequence=0, rank=self._rank, round=moment)
             self._calls.start("announcing a checkpoint", to_all_servers(self._num_servers, message))
 
     def _warn_of_endless_step(self, key: Key) -> None:
@@ -151,11 +174,46 @@ class PeriodicWriter:
             )  # fmt: skip
         self._pushed_in_step.add(key)
 
-    def _take(self, number: int, user_state: UserState, leads: bool) -> None:
-        """Copy what this worker has to write, and leave the rest to a thread, which the program's end waits for."""
-        keys, registry = self._worker.keys, self._worker.registry
-        model = registry.states(replicated=True, periodic=True) if leads else {}
+    def _is_busy(self) -> bool:
+        """Whether the previous checkpoint is still being written."""
+        self._writers = [writer for writer in self._writers if writer.is_alive()]
+        return bool(self._writers) or (self._writing is not None and not self._writing.done())
+
+    def copy_if_announced(self, moments: Collection[int], number: int, user_state: UserState) -> Copy | None:
+        """Copy the state for the checkpoint of round `number`, if one was announced for any of these moments."""
+        busy = self._is_busy()
+        leads = any(moment in moments for moment in self._announced) and not busy
+        self._announced = {moment for moment in self._announced if moment > max(moments)}
+        # The leader does not know how far the others are with their files, so they may be one behind.
+        follows = any(moment in moments for moment in self._state_machine.snapshot_rounds) and len(self._writers) <= 1
+        if not (leads or follows):
+            return None
+        copy = Copy(number, leads, user_state)
         if leads:
+            model = _logging_failure(number, partial(self._worker.registry.states, replicated=True, periodic=True))
+            if model is None:
+                return None
+            copy.model = model
+        self.copy_own(copy)
+        return copy
+
+    def copy_own(self, copy: Copy, names: Collection[str] | None = None) -> None:
+        """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
+        if copy.own is not None:
+            serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
+            states = _logging_failure(copy.number, serialize)
+            copy.own = None if states is None else copy.own | states
+
+    def write(self, copy: Copy) -> None:
+        """Have the checkpoint written by the servers, and by a thread that the program's end waits for.
+
+        This worker must not have pushed since it made the copy: that would change its residuals and the servers' state.
+        """
+        _logging_failure(copy.number, partial(self._write, copy))
+
+    def _write(self, copy: Copy) -> None:
+        keys, number, model, user_state = self._worker.keys, copy.number, copy.model, copy.user_state
+        if copy.leads:
             self._tell_servers(number, [key for key in keys.values() if key.round], user_state, bool(model))
         if not self._folder.is_dir():  # as on another machine
             return
@@ -163,21 +221,22 @@ class PeriodicWriter:
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # as its next push does
         arrays = self._worker.codec_states(increments=False)
-        arrays |= {name: {VALUE: state} for name, state in registry.states(replicated=False, periodic=True).items()}
+        arrays |= {name: {VALUE: state} for name, state in (copy.own or {}).items()}
         self._copied_bytes = sum(array.nbytes for named in (model, *arrays.values()) for array in named.values())
         self._writes_own_file |= bool(arrays)  # even an empty one from then on: a missing file counts as lost
+        has_own_file = self._writes_own_file and copy.own is not None
         checkpoint = PeriodicCheckpoint(
             self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
         def write() -> None:
-            if self._writes_own_file:
+            if has_own_file:
                 write_checkpoint(checkpoint.worker_file(self._rank), Checkpoint(arrays), PAUSE_BUDGET)
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
 
-        if self._writes_own_file or model:
+        if has_own_file or model:
             self._writers.append(threading.Thread(target=_logging_failure, args=(number, write), daemon=False))
             self._writers[-1].start()
 
@@ -199,11 +258,11 @@ class PeriodicWriter:
             f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT
         )
 
-    def _is_time(self, rounds: int, busy: bool) -> bool:
+    def _is_time(self, rounds: int, now: float, busy: bool) -> bool:
         """Whether a checkpoint should follow so many rounds. `busy`: the previous one is being written."""
         if self._every:
             return rounds // self._every > self._last_round // self._every
-        seconds = self._step_began - self._last_time
+        seconds = now - self._last_time
         if seconds >= LONGEST_INTERVAL:
             return True
         if busy or seconds < SHORTEST_INTERVAL:
@@ -211,9 +270,10 @@ class PeriodicWriter:
         return seconds >= max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes) / 1e6
 
 
-def _logging_failure(number: int, action: Callable[[], object]) -> None:
+def _logging_failure(number: int, action: Callable[[], T]) -> T | None:
     """Call `action`, and only log its error: a failed checkpoint must not stop the training."""
     try:
-        action()
+        return action()
     except KVStoreError as error:
         log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)
+        return None

@@ -59,9 +59,10 @@ def test_a_step_between_rounds_runs_no_checkpoint_code_and_a_round_is_shallow(ma
     def train(store):
         run = start(store)
         run.local.register_state(run.optimizer, torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.9))
-        for steps in (3, 3):
+        for _ in range(2):
+            run.train(1)  # the step after a checkpoint's own starts to write it
             with recorded_calls() as between_rounds:
-                run.train(steps)
+                run.train(2)
             with recorded_calls() as in_round:
                 run.local.step()
             assert between_rounds.within("local_steps/worker.py") and not between_rounds.within("/checkpoint/")

@@ -1,0 +1,61 @@
+"""`StepCheckpoints`: how `LocalSteps` drives the periodic checkpoints of its store, as `store.checkpoints.steps`.
+
+A checkpoint holds the state of one step: that in which the round of the first fragment begins, at a multiple of
+`sync_every`. All of it is copied in that step. Only the piggybacks add to it later, when that round's result arrives.
+
+    announce      before the round begins
+    copy          at the end of that step
+    amend         when the piggybacks have read the result; without a delay, that is before `copy`
+    write         in the next step after both, and before any other round begins
+
+The servers need no copy, since no round begins between `copy` and `write`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+from kvstore.shared_types import Key
+from kvstore.values.dtypes import NDArray
+from kvstore.values.progress import UserState
+
+
+class StepCheckpoints:
+    """The implementation for a store without periodic checkpoints."""
+
+    enabled = False
+
+    def take_over(self) -> None:
+        """Take checkpoints only through this object from now on, and no longer between any two steps of the store."""
+
+    def release(self) -> None:
+        """Undo `take_over`."""
+
+    def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
+        """Tell all workers of a checkpoint at `step`, if one is due. Call it before each round of these keys.
+
+        The announcement reaches them with that round's result. `step` is `rounds_ahead` rounds after this one.
+        """
+
+    def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
+        """Copy the state if a checkpoint was announced for this step. `more` adds to this worker's own state."""
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether a copy waits for `write`."""
+        return False
+
+    def copy_again(self, names: Collection[str] | None = None) -> None:
+        """Replace the copies of this worker's registered entries, or of some. Their step had not ended at `copy`."""
+
+    def amend(self, user_state: UserState) -> None:
+        """Set these entries of the copy's user state."""
+
+    def write(self) -> None:
+        """Start to write the copy, if there is one."""
+
+    def discard(self, own_only: bool = False) -> None:
+        """Write no checkpoint of the copy. With `own_only`, leave out only this worker's own state."""
+
+    def note_finished(self, finished: bool) -> None:
+        """Say whether the training would be complete if the program ended now."""

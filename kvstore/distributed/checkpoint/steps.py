@@ -1,0 +1,97 @@
+"""`store.checkpoints.steps` in a job with periodic checkpoints; see `kvstore.checkpoint.steps`."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Collection, Mapping
+
+from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.distributed.checkpoint.periodic import Copy, PeriodicWriter
+from kvstore.distributed.checkpoint.worker_state import WorkerState
+from kvstore.shared_types import Key
+from kvstore.values.dtypes import NDArray
+from kvstore.values.progress import UserState
+
+log = logging.getLogger("kvstore")
+
+
+class DistStepCheckpoints(StepCheckpoints):
+    """Announcements name a step here, not a round: it is the one count that is equal for all fragments."""
+
+    enabled = True
+
+    def __init__(
+        self,
+        worker: WorkerState,
+        writer: PeriodicWriter,
+        user_state: Callable[[], UserState],
+        locked: Callable[[], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        self._worker, self._writer, self._user_state, self._locked = worker, writer, user_state, locked
+        self._copy: Copy | None = None
+        self._last_round = -1
+        """The store's round at the last call of `announce`."""
+        self._has_warned = False
+
+    def take_over(self) -> None:
+        self._writer.follows_pushes = False
+        self.discard()
+
+    def release(self) -> None:
+        self._writer.follows_pushes = True
+        self.discard()
+
+    def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
+        if not (keys and self._writer.enabled):
+            return
+        with self._locked():
+            current = self._round()
+            following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
+            if current == self._last_round and following <= current:
+                self._warn_of_constant_round()
+                return
+            self._last_round = current
+            self._writer.announce_if_due(max(current, following) + rounds_ahead, step)
+
+    def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
+        with self._locked():
+            self._copy = self._writer.copy_if_announced([step], self._round(), dict(self._user_state()))
+        if self._copy is not None and self._copy.own is not None:
+            self._copy.own |= more()
+
+    @property
+    def has_copy(self) -> bool:
+        return self._copy is not None
+
+    def copy_again(self, names: Collection[str] | None = None) -> None:
+        if self._copy is not None:
+            self._writer.copy_own(self._copy, names)
+
+    def amend(self, user_state: UserState) -> None:
+        if self._copy is not None:
+            self._copy.user_state |= user_state
+
+    def write(self) -> None:
+        copy, self._copy = self._copy, None
+        if copy is not None:
+            with self._locked():
+                self._writer.write(copy)
+
+    def discard(self, own_only: bool = False) -> None:
+        if not own_only:
+            self._copy, self._last_round = None, -1
+        elif self._copy is not None:
+            self._copy.own = None
+
+    def _round(self) -> int:
+        return max(self._worker.rounds().values())
+
+    def _warn_of_constant_round(self) -> None:
+        """The round names a checkpoint's files, so it has one checkpoint at most."""
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "no checkpoints are written while kv.round does not advance: the trained arrays have completed fewer "
+                "rounds than keys that are no longer pushed"
+            )

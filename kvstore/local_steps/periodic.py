@@ -1,0 +1,106 @@
+"""The part of `LocalSteps` in periodic checkpoints. `kvstore.checkpoint.steps` says which step they hold.
+
+At that step, the servers have all progress of the first fragment. The other fragments were pushed earlier, so each
+worker saves its *unsent progress* on them: how far it has moved their weights since.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from kvstore.checkpoint.registry import UNSENT_PROGRESS
+from kvstore.local_steps.fragment import pull_targets
+from kvstore.local_steps.partition import Partition
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.arrays import host_view
+from kvstore.values.dtypes import NDArray
+
+
+class PeriodicSteps:
+    """Turns the events of one worker's rounds into the calls of `store.checkpoints.steps`."""
+
+    def __init__(self, kv: KVStore, fragments: Partition, sync_every: int, delay: int) -> None:
+        self._kv, self._fragments, self._sync_every = kv, fragments, sync_every
+        self.checkpoints = kv.checkpoints.steps
+        self.checkpoints.take_over()
+        # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
+        self._rounds_ahead = 1 if delay else 0
+        self._has_copy = False
+        """Spares most steps a call of the store."""
+
+    def before_step(self) -> None:
+        """Write the last copy as soon as it is complete."""
+        if self._has_copy and not self._fragments.first.awaits_tables:
+            self._has_copy = False
+            self.checkpoints.write()
+
+    def complete(self) -> None:
+        """Complete the last copy and write it. Call it before a push, which changes the servers' state.
+
+        This waits if `delay` is at least the distance between two fragments. All workers do so, also in rounds
+        without a checkpoint, so that their piggybacks act in the same step.
+        """
+        first = self._fragments.first
+        if not self.checkpoints.enabled:
+            return
+        try:
+            if first.awaits_tables:
+                first.read_tables_early()
+                if first.awaits_tables or self._kv.participation.is_behind(pull_targets([first])):
+                    self.checkpoints.discard()  # the round has failed, or the job has gone on without this worker
+                elif first.left_out:
+                    self.checkpoints.discard(own_only=True)
+        except BaseException:
+            self.checkpoints.discard()
+            raise
+        self.checkpoints.write()
+
+    def announce(self, steps: int) -> None:
+        """Call it before the first fragment's round of this step begins."""
+        if self.checkpoints.enabled:
+            keys = pull_targets([self._fragments.first]) or self._fragments.global_weights()
+            step = self._fragments.first.last_start(steps) + self._rounds_ahead * self._sync_every
+            self.checkpoints.announce(keys, step, self._rounds_ahead)
+
+    def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
+        """Call it at the end of the step in which the first fragment's round began."""
+        self.checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
+        self._has_copy = self.checkpoints.has_copy
+
+    def resumed_weights(self) -> dict[Key, NDArray]:
+        """Return the weights to begin with: the global ones, plus the unsent progress of a resumed worker."""
+        weights = self._fragments.global_weights()
+        unclaimed = self._kv.checkpoints.registry.unclaimed
+        saved = {name: unclaimed.pop(name) for name in list(unclaimed) if name.startswith(UNSENT_PROGRESS)}
+        if len(self._fragments) == 1:  # all workers then have to begin with the same weights
+            return weights
+        return with_unsent_progress(weights, saved)
+
+    def _unsent_progress(self, weights: Mapping[Key, Any]) -> dict[str, NDArray]:
+        progress = {}
+        for fragment in self._fragments:
+            if fragment is self._fragments.first:
+                continue
+            for key in fragment.global_weights:
+                pushed = fragment.pushed_weights(key)
+                dtype = np.float64 if pushed.dtype == np.float64 else np.float32
+                progress[_name(key)] = np.asarray(host_view(weights[key], key).astype(dtype) - pushed.astype(dtype))
+        return progress
+
+
+def with_unsent_progress(weights: Mapping[Key, NDArray], saved: Mapping[str, NDArray]) -> dict[Key, NDArray]:
+    """Return the global weights of a checkpoint plus the unsent progress in a worker's registered state, `saved`."""
+    result = dict(weights)
+    for key, value in weights.items():
+        progress = saved.get(_name(key))
+        if progress is not None and progress.shape == value.shape:
+            result[key] = np.asarray(value.astype(progress.dtype) + progress).astype(value.dtype)
+    return result
+
+
+def _name(key: Key) -> str:
+    return f"{UNSENT_PROGRESS}{key!r}"
