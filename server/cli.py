@@ -287,7 +287,8 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     """Run COMMAND as a remote worker of a job.
 
     `gradkv launch` prints the TOKEN if it has --remote-workers or --max-workers. If the job has --max-restarts, COMMAND
-    is restarted when it fails, and when the whole job restarts. Ctrl-C leaves a job with --max-workers at once.
+    is restarted when it fails, and when the whole job restarts. If the job has a fixed port and --checkpoint-dir,
+    COMMAND is also restarted after a reboot of the launcher's machine. Ctrl-C leaves a job with --max-workers at once.
 
     \b
     gradkv join TOKEN -- python train.py

@@ -134,7 +134,9 @@ class EventLoop:
     def _invite_remote_workers(self) -> None:
         self._remote.open(self._plan)
         if self._ssh is not None:
-            self._ssh.open(self._plan, self._resources.out, self._resources.err)
+            self._ssh.open(self._supervision, self._resources.out, self._resources.err)
+            if self._plan.is_elastic and not self._remote.running:  # after a restart, the user has seen it
+                self._say(self._plan.invitation(os.environ, over_ssh=True))
         elif self._remote.running < max(self._plan.awaited, 1):  # after a restart, all may still be connected
             self._say(self._plan.invitation(os.environ))
 

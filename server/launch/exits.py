@@ -19,6 +19,7 @@ class Exit:
     Attributes:
         code: below 0 if a signal killed the process.
         node: the connection of a remote worker's `join`; empty for a local process.
+        ssh_rank: see `RemoteWorker`.
         join_exits: its `join` exits too, and so cannot start a replacement.
         was_cut_off: its `join` was silent for so long that the worker's connections were dropped.
         is_withdrawal: its `join` is stopping it, usually on a signal. The worker may still run, so the code is 0.
@@ -28,6 +29,7 @@ class Exit:
     process: Process
     code: int
     node: str = ""
+    ssh_rank: int | None = None
     join_exits: bool = False
     was_cut_off: bool = False
     is_withdrawal: bool = False

@@ -63,7 +63,7 @@ def launch(options: Mapping[str, Any]) -> int:
     set_up_log(config)
     workers, initial = options["workers"], 0
     if config.max_workers:
-        _check_elastic_options(options, config, over_ssh=bool(placement))
+        _check_elastic_options(options, config)
         workers, initial = config.max_workers, workers
         config = structs.replace(config, num_workers=workers, remote_workers=config.remote_workers + workers - initial)
     _check_checkpoint_options(options, config)
@@ -153,11 +153,10 @@ def _short_timeout(config: Config) -> str:
     )
 
 
-def _check_elastic_options(options: Mapping[str, Any], config: Config, over_ssh: bool) -> None:
+def _check_elastic_options(options: Mapping[str, Any], config: Config) -> None:
     initial, most, remote = options["workers"], config.max_workers, config.remote_workers
     for is_wrong, text in (
         (options["gossip"], "is for jobs with servers: any number of workers can join a gossip job without it"),
-        (over_ssh, "cannot be combined with --hosts or --hostfile: run `gradkv join` on those machines instead"),
         (initial < 1, f"needs -n 1 or more, not {initial}. To run no worker here, add as many --remote-workers"),
         (most < initial, f"is less than -n {initial}, the number of workers that the job starts with"),
         (remote > initial, f"does not lift the limit of --remote-workers {remote}, which is -n {initial}"),

@@ -232,12 +232,17 @@ class Plan:
             | environment_of(node_host=self.public.host)
         )
 
-    def invitation(self, inherited: Mapping[str, str]) -> str:
-        """Return the command that starts a worker on another machine, and how long the job waits for it."""
+    def invitation(self, inherited: Mapping[str, str], over_ssh: bool = False) -> str:
+        """Return the command that starts a worker on another machine, and how long the job waits for it.
+
+        `over_ssh`: the launcher itself starts the workers that the job waits for.
+        """
         worker = self.environment(Process(Role.WORKER, 0), self.public.dialed_port, inherited)
         worker |= environment_of(root_uri=self.public.host)
         seconds, others = worker[ENVIRONMENT["join_timeout"]], counted(self.awaited, "worker")
-        text = f"waiting up to {seconds} s for {others} from other machines. " if self.awaited else ""
+        text = ""
+        if self.awaited and not over_ssh:
+            text = f"waiting up to {seconds} s for {others} from other machines. "
         if self.is_elastic:
             text += f"Workers may join and leave at any time; the job holds up to {self.workers}. "
         option = f"--gpus-per-worker {self.gpus.per_worker} " if self.gpus.per_worker else ""

@@ -47,7 +47,8 @@ class RemoteWorker:
     Attributes:
         node: the id of its connection.
         rank: None while it has no place in the job.
-        ssh_rank: the rank for which the launcher has started it through ssh; None if a user has started it.
+        ssh_rank: the rank for which the launcher has started it through ssh; None if a user has started it. In an
+            elastic job it may get another rank later.
         last_ended_run: the latest run whose exit has been reported.
         silence: seconds since its last heartbeat.
         was_cut_off: during this run it was silent for so long that its worker's connections were dropped.
@@ -82,6 +83,7 @@ class RemoteWorkers:
         by_node: all of them, by the id of the connection.
         files: path and size of the files that a remote worker 0 resumes from, until the job has started.
         expects_more: False if the launcher starts all remote workers itself, and will start no more.
+        reserved: the ranks of the workers that ssh is starting for the first time. No other `join` gets them.
     """
 
     def __init__(self, dead_after: float, machine: str | None = None, first_run: int = 1) -> None:
@@ -93,6 +95,7 @@ class RemoteWorkers:
         self.by_node: dict[str, RemoteWorker] = {}
         self.files: list[tuple[str, int]] = []
         self.expects_more = True
+        self.reserved: set[int] = set()
         self._dead_after = dead_after
         self._machine = machine
         self._plan: Plan | None = None  # of the job, while it takes workers
@@ -113,6 +116,13 @@ class RemoteWorkers:
     def running(self) -> int:
         """How many workers are known to be running."""
         return sum(worker.assignment.run > worker.last_ended_run for worker in self.responding)
+
+    def started_by_ssh(self, ssh_rank: int) -> RemoteWorker | None:
+        """Return the `join` of an ssh session, if it is connected and has not been told to exit."""
+        for worker in reversed(self.by_node.values()):  # an earlier one may be a late message of a dead session
+            if worker.ssh_rank == ssh_rank and worker.assignment.code is None:
+                return worker
+        return None
 
     def take_news(self) -> list[str]:
         """Return the lines for the user since the last call: arrivals, outages and departures."""
@@ -171,10 +181,15 @@ class RemoteWorkers:
             return
         worker.last_ended_run = heartbeat.run
         if worker.rank is not None:
-            process = Process(Role.WORKER, worker.rank)
-            self._exits.append(
-                Exit(process, heartbeat.code, worker.node, join_exits=heartbeat.leaves, was_cut_off=worker.was_cut_off)
+            exit = Exit(
+                Process(Role.WORKER, worker.rank),
+                heartbeat.code,
+                worker.node,
+                ssh_rank=worker.ssh_rank,
+                join_exits=heartbeat.leaves,
+                was_cut_off=worker.was_cut_off,
             )
+            self._exits.append(exit)
 
     def _withdraw(self, node: str, rank: int, vacates: bool) -> None:
         self._exits.append(Exit(Process(Role.WORKER, rank), 0, node, is_withdrawal=True, vacates=vacates))
@@ -211,11 +226,13 @@ class RemoteWorkers:
     def _candidates(self, plan: Plan, heartbeat: JoinHeartbeat) -> list[int]:
         """Return the ranks that a `join` may get. Its last one comes first, since its files and data go by the rank."""
         ranks = range(plan.workers)
-        if heartbeat.rank is not None:
+        if heartbeat.rank is not None and not plan.is_elastic:
             return [rank for rank in ranks if rank == heartbeat.rank]
         if plan.gossip:  # it takes any number of workers
             ranks = range(plan.workers + len(self.by_node))
-        return sorted(ranks, key=lambda rank: rank != heartbeat.last_rank)
+        preferred = heartbeat.rank if heartbeat.last_rank is None else heartbeat.last_rank
+        allowed = [rank for rank in ranks if rank == heartbeat.rank or rank not in self.reserved]
+        return sorted(allowed, key=lambda rank: rank != preferred)
 
     def _free_local_rank(self, plan: Plan, machine: str, last: int | None) -> int:
         neighbors = [worker for worker in self.by_node.values() if worker.machine == machine]
@@ -262,7 +279,7 @@ class RemoteWorkers:
         plan, placed = self._plan, self.placed
         if plan is None or not plan.is_elastic or not roster.awaits_start:
             return
-        if plan.local_workers or not placed or 0 in placed:
+        if plan.local_workers or not placed or 0 in placed or 0 in self.reserved:
             return
         highest = max(placed)
         worker = placed[highest]
@@ -295,12 +312,17 @@ class RemoteWorkers:
             if worker.assignment.code is None and worker.rank not in finished:
                 worker.release(JoinAssignment(code=0, text=TOO_LATE))
 
-    def give_up(self, rank: int) -> None:
-        """Free a rank at once, because its `join` is known to have died."""
+    def give_up(self, ssh_rank: int) -> int | None:
+        """Forget the `join` of an ssh session that has ended. Return the rank that this frees, if any."""
+        freed = None
         for worker in self.by_node.values():
-            if worker.assignment.rank == rank:
-                worker.release(JoinAssignment(code=1))
-                worker.silence = math.inf
+            if worker.ssh_rank != ssh_rank:
+                continue
+            if worker.rank is not None:
+                freed = worker.rank
+            worker.release(JoinAssignment(code=1))
+            worker.silence = math.inf
+        return freed
 
     def halt(self, **fields: object) -> None:
         """Start no more workers, and change these fields of every `JoinAssignment` that is not the last."""

@@ -35,6 +35,7 @@ WRONG_SETTINGS = 2
 SAME_FAILURE = 3.0
 """Workers that failed up to so many seconds before a server or the scheduler have failed because of it."""
 ALL_LOST = "all workers were lost"
+NEEDS_STORE = "--max-workers is for scripts that create a store and use LocalSteps"
 TOO_FEW = "too few workers were left, and none joined in time"
 
 
@@ -179,7 +180,7 @@ class RestartPolicy:
             # The start of an elastic job needs all local workers.
             too_early = f"{exit} before the job had started"
             if exit.code == 0:
-                return StopJob(f"{too_early}. --max-workers is for scripts that create a store and use LocalSteps", 0.0)
+                return StopJob(f"{too_early}. {NEEDS_STORE}", 0.0)
             if not self.restarts_left:
                 return StopJob(too_early, 0.0)
         if exit.code == 0:

@@ -128,7 +128,8 @@ def _end_remote_workers(gateway: Gateway, supervision: Supervision, resources: R
     if supervision.expects_relaunch and not has_crashed:
         supervision.remote.await_relaunch(supervision.exit_code)
         gateway.join_server.linger()
-        say(resources.err, "every `gradkv join` keeps waiting: run the same command again to resume the job with them")
+        if any(worker.assignment.code is None for worker in supervision.remote.responding):
+            say(resources.err, "every `gradkv join` keeps waiting: run the same command again to resume the job")
         return
     if has_crashed:
         code, text = 1, "the job's launcher has failed"

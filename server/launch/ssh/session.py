@@ -41,6 +41,7 @@ class Session:
         self._task = b""
         self._has_news, self._hung_up = threading.Event(), False
         self._streams: dict[IO[bytes], Callable[[], None]] = {}
+        self._prefixed: list[tuple[Lines, Sink]] = []
         self._unread: dict[IO[bytes], bytes] = {}
         threading.Thread(target=self._write, args=(os.fsencode(script),), daemon=True).start()
 
@@ -54,9 +55,16 @@ class Session:
         for stream, sink in zip((self.process.stdout, self.process.stderr), sinks, strict=True):
             assert stream is not None
             lines = Lines(prefix(worker, colour=sink.colour) if worker else b"", sink.colour)
+            if worker:
+                self._prefixed.append((lines, sink))
             os.set_blocking(stream.fileno(), False)
             self._streams[stream] = partial(self._copy, selector, stream, lines, sink, shown)
             selector.register(stream, selectors.EVENT_READ, self._streams[stream])
+
+    def rename(self, worker: Process) -> None:
+        """Change the prefix of the output, if it has one."""
+        for lines, sink in self._prefixed:
+            lines.prefix = prefix(worker, colour=sink.colour)
 
     def send(self, task: bytes) -> None:
         self._task, self.has_task = task, True

@@ -2,6 +2,9 @@
 
 Nobody else will start a missing worker, so one that fails for good counts as a local one does. After a lost connection
 the worker is dead, and a job with restarts connects again.
+
+An elastic job always connects again, and continues without a host that fails after the start. Meanwhile any `join` may
+take that host's rank. So a session is known by the rank that it was started for, which its worker may no longer have.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvstore.config import ENVIRONMENT, environment_of
@@ -25,7 +28,8 @@ from kvstore.server.launch.children import TICK
 from kvstore.server.launch.exits import Exit, shell_code
 from kvstore.server.launch.output import Process, Sink
 from kvstore.server.launch.plan import Plan, new_job
-from kvstore.server.launch.restart_policy import WRONG_SETTINGS
+from kvstore.server.launch.remote_workers import RemoteWorkers
+from kvstore.server.launch.restart_policy import NEEDS_STORE, WRONG_SETTINGS
 from kvstore.server.launch.roster_view import RosterView
 from kvstore.server.launch.ssh.hosts import Slot
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login, Task
@@ -43,9 +47,14 @@ HANG_UP = 3.0  # seconds for ssh to exit after its input was closed
 
 @dataclass
 class _Worker:
-    """`due`: when to start a session. `retry_until`: when to stop reconnecting. `is_done`: it needs no more."""
+    """`due`: when to start a session. `retry_until`: when to stop reconnecting. `is_done`: it needs no more.
+
+    `rank`: the one that it has; None while it has no place in the job. `had_rank`: in any of its sessions.
+    """
 
     slot: Slot
+    rank: int | None = None
+    had_rank: bool = False
     session: Session | None = None
     due: float = math.inf
     retry_until: float = -math.inf
@@ -54,6 +63,11 @@ class _Worker:
     has_joined: bool = False
     is_done: bool = False
     shown: set[bytes] = field(default_factory=set)
+
+    def __str__(self) -> str:
+        if self.rank is None:
+            return str(self.slot)
+        return str(replace(self.slot, rank=self.rank))
 
 
 class SshWorkers:
@@ -71,6 +85,7 @@ class SshWorkers:
         self._timeout, self._join_timeout = timeout, join_timeout
         self._sinks: Sequence[Sink] = ()
         self._roster = RosterView()  # for `close`, which is called after the job
+        self._is_elastic = False
         self._selector, self._mark = selectors.DefaultSelector(), new_job()
         try:
             self._guard = guard.Guard(self._mark)
@@ -85,19 +100,20 @@ class SshWorkers:
         for key, _ in self._selector.select(seconds):
             key.data()
 
-    def open(self, plan: Plan, out: Sink, err: Sink) -> None:
-        """The job starts, perhaps again, and needs all its workers."""
-        self._sinks = out, err
+    def open(self, supervision: Supervision, out: Sink, err: Sink) -> None:
+        """The job starts, perhaps again. Unless it is elastic, it needs all its workers."""
+        self._sinks, self._is_elastic = (out, err), supervision.plan.is_elastic
         for worker in self._workers.values():
-            worker.is_done = False
+            if not self._is_elastic:
+                worker.is_done = False
             if worker.session is None:
                 worker.due = 0.0
+        self._reserve_ranks(supervision.remote)
 
     def poll(self, supervision: Supervision, now: float) -> list[Action]:
         """Start sessions that are due, and act on those that are ready or have ended."""
         actions: list[Action] = []
         remote = supervision.remote
-        joined = {worker.rank for worker in remote.by_node.values()}
         for rank, worker in self._workers.items():
             is_needed = supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
             session = worker.session
@@ -107,29 +123,35 @@ class SshWorkers:
                 continue
             code = session.poll()
             if code is not None:
-                worker.session = None
-                remote.give_up(rank)
-                if is_needed and rank not in supervision.finished_ranks:
+                worker.session, worker.rank = None, remote.give_up(rank)
+                if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
+                    is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
+                else:
+                    is_missed = is_needed and rank not in supervision.finished_ranks
+                if is_missed:
                     actions += self._ended(worker, session, code, supervision, now)
+                worker.rank = None
             elif session.has_task:
-                worker.has_joined |= rank in joined
+                self._follow_join(worker, session, remote)
             elif is_needed:
                 self._proceed(worker, session, supervision.plan, now)
         self._roster = supervision.roster_before_stop
         remote.expects_more = not all(worker.is_done for worker in self._workers.values())
+        self._reserve_ranks(remote)
         return actions
 
     def dismissed(self, supervision: Supervision, exit: Exit, now: float) -> list[Action]:
         """A worker has exited and is not restarted."""
-        rank = exit.process.rank
-        worker = self._workers.get(rank)
-        if worker is None:
+        if exit.ssh_rank not in self._workers:
             return []
-        worker.is_done = True
-        if exit.code == 0:
-            return []
-        text = f"{worker.slot} {exit.cause}"
-        return self._fail(worker, supervision, text, exit.code, now, supervision.roster.state_of(rank))
+        worker = self._workers[exit.ssh_rank]
+        worker.rank, worker.is_done = exit.process.rank, True
+        text, state = f"{worker} {exit.cause}", supervision.roster.state_of(exit.process.rank)
+        if exit.code != 0:
+            return self._fail(worker, supervision, text, exit.code, now, state)
+        if self._is_elastic and state == SlotState.JOINING:
+            return self._fail(worker, supervision, f"{text} before the job had started. {NEEDS_STORE}", 1, now, state)
+        return []
 
     def close(self, code: int) -> int:
         """End all sessions of a job that ended with `code`; return the launcher's exit code.
@@ -140,8 +162,7 @@ class SshWorkers:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
             sessions = [worker.session for worker in self._workers.values() if worker.session]
-            lost = self._roster.workers(SlotState.LOST)  # a replacement that came too late must not hold the launcher
-            members = [worker for rank, worker in self._workers.items() if worker.has_joined and rank not in lost]
+            members = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
             joined = [worker.session for worker in members if worker.session]
             try:
                 self._wait(joined, Plan.kill_after + HANG_UP if code else math.inf, caught)
@@ -159,6 +180,25 @@ class SshWorkers:
                 self._guard.dismiss()
                 self._selector.close()
         return code
+
+    def _is_awaited(self, worker: _Worker, code: int) -> bool:
+        """Return whether the launcher waits for a worker's script after a job that ended with `code`."""
+        if self._is_elastic and code == 0:
+            return not worker.is_done and worker.rank in self._roster.workers(SlotState.LEFT)
+        # A replacement that came too late must not hold the launcher.
+        return worker.has_joined and worker.slot.rank not in self._roster.workers(SlotState.LOST)
+
+    def _reserve_ranks(self, remote: RemoteWorkers) -> None:
+        remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
+
+    def _follow_join(self, worker: _Worker, session: Session, remote: RemoteWorkers) -> None:
+        join = remote.started_by_ssh(worker.slot.rank)
+        if join is None:
+            return
+        worker.has_joined, worker.rank = True, join.rank
+        if join.rank is not None:
+            worker.had_rank = True
+            session.rename(Process(Role.WORKER, join.rank))
 
     def _wait(self, sessions: Sequence[Session], seconds: float, signals: list[int]) -> None:
         deadline = time.monotonic() + seconds
@@ -211,14 +251,20 @@ class SshWorkers:
     ) -> list[Action]:
         """ssh has exited although the job needs its worker."""
         slot = worker.slot
-        gone = Exited(role=Role.WORKER, rank=slot.rank, code=-signal.SIGKILL)
+        rank = worker.rank if self._is_elastic else slot.rank
+        gone: list[Action] = []
+        if rank is not None:
+            gone = [Exited(role=Role.WORKER, rank=rank, code=-signal.SIGKILL)]
+        if self._is_elastic and worker.has_joined and STOPPED < code < SSH_FAILED:
+            worker.is_done = True  # a signal on its host has stopped `join`, which has left the job
+            return gone
         if session.has_task and 0 <= code < SSH_FAILED:  # `join` has said why
-            text = f"{slot} failed: {session.last_error.partition(': ')[2] or session.last_error}"
+            text = f"{worker} failed: {session.last_error.partition(': ')[2] or session.last_error}"
             if code == 1 and not (worker.has_joined or self._login.forwards or supervision.plan.gossip):
                 text += ". Without --host, the traffic goes through ssh"
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
             state = SlotState.LOST if had_started else SlotState.JOINING
-            return [gone, *self._fail(worker, supervision, text, code or 1, now, state)]
+            return [*gone, *self._fail(worker, supervision, text, code or 1, now, state)]
         if not worker.has_joined:
             if session.needs_prompt and not session.prompts and _has_terminal():
                 worker.due, worker.prompts = now, True
@@ -230,11 +276,14 @@ class SshWorkers:
             return self._fail(
                 worker, supervision, text, 1, now, SlotState.LOST if worker.reconnects else SlotState.JOINING
             )
-        text = f"lost the ssh connection to {slot}"
-        if worker.reconnects >= supervision.plan.restarts:
-            return [gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
+        text = f"lost the ssh connection to {worker}"
+        if self._is_elastic:
+            if rank in supervision.roster.workers(SlotState.LEFT):  # its script may not have saved the model
+                return self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LEFT)
+        elif worker.reconnects >= supervision.plan.restarts:
+            return [*gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
         worker.reconnects, worker.due, worker.retry_until = worker.reconnects + 1, now, now + self._join_timeout
-        return [gone, Say(f"{text}; reconnecting for up to {self._join_timeout:g} s")]
+        return [*gone, Say(f"{text}; reconnecting for up to {self._join_timeout:g} s")]
 
     def _fail(
         self, worker: _Worker, supervision: Supervision, text: str, code: int, now: float, state: str | None
@@ -247,6 +296,8 @@ class SshWorkers:
             return []
         remaining = len(supervision.local_workers) + sum(not other.is_done for other in self._workers.values())
         is_needed_to_start = state == SlotState.JOINING
+        if plan.is_elastic and (supervision.roster.has_started or not is_needed_to_start):
+            return [Say(f"{text}; the job continues without it")]  # below its minimum, it waits for a joiner
         if plan.tolerates_lost_workers and not is_needed_to_start and remaining >= max(plan.min_workers, 1):
             supervision.fail_at_end(text, code)
             return [Say(f"{text}; the others continue")]

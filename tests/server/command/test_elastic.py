@@ -112,6 +112,20 @@ def test_worker_0_may_leave_before_the_first_round_without_any_restarts(commands
     assert "worker 0 left before the first round; restarting the job" in launcher.finish()
 
 
+def test_a_joiner_that_crashes_while_it_starts_is_restarted(commands, tmp_path):
+    launcher, token = launch(commands, "-n 1 --max-workers 2 --max-restarts 1")
+    launcher.expect("with 0[.]")
+    printed = commands.join("", token, "raise SystemExit(3)").finish(3)
+    assert printed.count("starting worker 1") == 2 and "exited with code 3; the job does not restart it" in printed
+    crashes_once = f"import os; os.path.exists('{tmp_path}/m') or (os.mkdir('{tmp_path}/m'), os.kill(os.getpid(), 9))"
+    joiner = commands.join("", token, crashes_once + PROGRAM)
+    joiner.expect("worker 1 was killed by SIGKILL; starting a replacement")
+    launcher.expect("with 0 1[.]")
+    (tmp_path / "done").touch()
+    joiner.finish()
+    launcher.finish()
+
+
 def test_script_without_a_store_ends_the_job(commands):
     launcher, _ = launch(commands, "-n 1 --max-workers 2", "pass")
     assert "--max-workers is for scripts that create a store and use LocalSteps" in launcher.finish(1)
@@ -126,7 +140,7 @@ def test_script_without_a_store_ends_the_job(commands):
         ("-n 2 --max-workers 4 --remote-workers 3", "--remote-workers 3"),
         ("-n 0 --max-workers 4", "needs -n 1 or more"),
         ("-n 2 --max-workers 4 --gossip", "is for jobs with servers"),
-        ("-H localhost:2 --max-workers 4", "cannot be combined with --hosts"),
+        ("-H localhost,a:2 --max-workers 2", "--max-workers 2 is less than -n 3"),
     ],
 )
 def test_contradictory_options_are_refused(options, text):

@@ -213,3 +213,25 @@ def test_only_a_join_that_a_user_has_started_waits_for_the_next_launcher():
     job.remote.await_relaunch(143)
     heartbeat(job, "a")
     assert assignments(job) == [JoinAssignment(text=AWAITS_RELAUNCH), JoinAssignment(code=143)]
+
+
+def test_a_rank_is_kept_for_a_host_only_until_its_first_login():
+    job = supervised(replace(ELASTIC, remote_workers=3, initial=2))
+    job.remote.reserved = {0, 1}
+    heartbeat(job, "user")
+    heartbeat(job, "spare")
+    heartbeat(job, "host b", rank=1)
+    job.update_roster(NOT_STARTED)
+    job.remote.follow(job.roster)
+    assert ranks(job) == [2, None, 1], "worker 0 is still logging in"
+    heartbeat(job, "host a", rank=0)
+    job.remote.reserved = set()
+    assert job.remote.give_up(1) == 1
+    heartbeat(job, "spare")
+    heartbeat(job, "host b again", rank=1)
+    assert ranks(job) == [2, 1, None, 0, None]
+    heartbeat(job, "user", interrupted=True)
+    heartbeat(job, "host b again", rank=1)
+    (exit,) = heartbeat(job, "host b again", rank=1, run=assignments(job)[-1].run, code=3)
+    assert (exit.process.rank, exit.ssh_rank) == (2, 1)
+    assert (job.remote.give_up(1), ranks(job)) == (2, [None, 1, None, 0, None])

@@ -13,8 +13,9 @@ import pytest
 
 from scripts.bench.network import FIRST, execute, inside
 from tests.scripts.test_network import needs_root
-from tests.server.command.remote import Commands
+from tests.server.command.remote import GRADKV, TOKEN, Commands
 from tests.server.command.ssh.sshd import DIRECT_PORT, machines_with_sshd
+from tests.server.command.test_elastic import PROGRAM as ELASTIC
 
 pytestmark = [needs_root, pytest.mark.processes]
 
@@ -141,8 +142,10 @@ def test_with_a_reachable_address_the_data_bypasses_ssh(machines, commands, tmp_
         ("-H a", "print('no store')", 0, "worker 0 | no store"),
         ("-H a,b", FAILS_ON_B, 7, "worker 1 on b exited with code 7"),
         ("-H localhost,a", FAILS_IN_JOB, 3, "worker 1 on a exited with code 3"),
+        ("-H a --max-workers 2", "pass", 1, "--max-workers is for scripts that create a store"),
+        ("-H localhost,closed --max-workers 3", "import signal; signal.pause()", 1, "cannot start worker 1 on closed"),
     ],
-    ids=["without a store", "before joining", "while training"],
+    ids=["without a store", "before joining", "while training", "elastic, without a store", "elastic, without a host"],
 )  # fmt: skip
 def test_the_launcher_exits_with_the_remote_workers_code(machines, commands, options, program, code, verdict):
     assert verdict in machines.launch(commands, f"{options} -x GATE=/absent", program).finish(code)
@@ -235,4 +238,43 @@ def test_a_replacement_that_comes_too_late_does_not_hold_the_launcher(machines, 
     launcher.expect("starting worker 1 of 2")
     (tmp_path / "gate").touch()
     assert "the job lost worker 1" in launcher.finish()
+    machines.wait_until_idle()
+
+
+def test_hosts_start_an_elastic_job_that_others_join_and_that_outlasts_them(machines, commands, tmp_path):
+    commands.LIMIT = 280
+    options = f"-H a,c --max-workers 2 --host {FIRST}:{DIRECT_PORT} -x DONE={tmp_path}/done"
+    launcher = machines.launch(commands, options, ELASTIC)
+    token = launcher.expect(TOKEN)[0]
+    with inside(machines.network.host(0)):
+        variables = machines.variables(DONE=str(tmp_path / "done"))
+        joiner = commands.start(*GRADKV, "join", token, "--", "python", "-uc", ELASTIC, **variables)
+    joiner.expect("waiting as a spare")
+    launcher.expect(r"worker 1 \| step .* with 0 1[.]")
+
+    def signal_join(machine, number):
+        (pid,) = (pid for pid, line in machines.processes(machine).items() if line.rstrip().endswith("ssh.remote"))
+        os.kill(pid, number)
+
+    signal_join(2, signal.SIGKILL)  # as in a crash of that host. The spare is faster than a new login
+    launcher.expect("lost the ssh connection to worker 1 on c; reconnecting")
+    launcher.expect("waiting as a spare")
+    joiner.expect("with 0 1[.]")
+    signal_join(1, signal.SIGTERM)  # a pre-emption, which makes room for the other host
+    launcher.expect(r"worker 0 on \S+ has joined")
+    launcher.expect(r"worker 0 \| begins at")
+    launcher.expect(r"worker 0 \| step .* with 0 1[.]")
+    (tmp_path / "done").touch()
+    joiner.finish()
+    assert "the job lost" not in launcher.finish()
+    machines.wait_until_idle()
+
+
+def test_an_elastic_job_finishes_without_a_host_whose_script_has_failed(machines, commands, tmp_path):
+    program = ELASTIC.replace("        time.sleep(0.02)", "        time.sleep(0.02)\n        kv.rank and os._exit(3)")
+    launcher = machines.launch(commands, f"-H localhost,a --max-workers 3 -x DONE={tmp_path}/done", program)
+    launcher.expect("worker 1 on a exited with code 3; the job continues without it")
+    launcher.expect("with 0[.]")
+    (tmp_path / "done").touch()
+    launcher.finish()
     machines.wait_until_idle()

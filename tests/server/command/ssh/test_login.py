@@ -68,7 +68,7 @@ def test_assigned_ranks_hold_in_any_order_of_arrival_and_are_free_once_given_up(
     for node, rank, local_rank in (("c", 2, 1), ("b", 1, 0), ("again", 2, 1)):
         remote.receive(node, JoinHeartbeat(rank=rank, local_rank=local_rank), closed_ranks=())
     assert [(worker.rank, worker.local_rank) for worker in remote.by_node.values()] == [(2, 1), (1, 0), (None, 0)]
-    remote.give_up(2)
-    for node in ("c", "again"):  # the first is a late message of the dead one
+    assert remote.give_up(2) == 2
+    for node in ("c", "again", "next session"):  # the first two are late messages of dead ones
         remote.receive(node, JoinHeartbeat(rank=2, local_rank=1), closed_ranks=())
-    assert [worker.rank for worker in remote.by_node.values()] == [None, 1, 2]
+    assert [worker.rank for worker in remote.by_node.values()] == [None, 1, None, 2]
