@@ -9,6 +9,8 @@ or::
     ...                                                 # the loop, unchanged
     local.finish()
 
+In a job whose workers come and go, train on `local.share_data(loader, epochs=3)`, which also calls `finish`.
+
 With either, `accelerator.save_state` and `load_state` include its state, and `accelerator.log` adds its metrics.
 """
 

@@ -36,8 +36,9 @@ class Extension:
         self._accelerator = accelerator
         self._metrics: IntervalMetrics | None = None
         self._warned = False
+        self._has_chosen_checkpoint = False
         accelerator.register_save_state_pre_hook(self._save)
-        internals.add_hooks(accelerator, self._restore, self._read_metrics, self._clear)
+        internals.add_hooks(accelerator, self._may_load, self._restore, self._read_metrics, self._clear)
 
     @classmethod
     def of(cls, accelerator: Any) -> Extension:
@@ -59,11 +60,35 @@ class Extension:
             total.update(cycle.stats()["total"])
         return {"total": total}
 
+    def before_training(self) -> None:
+        """Resume with the other machines if this one has not called `load_state`, because it found no checkpoint."""
+        cycle = self._local_training()
+        if cycle is None or self._has_chosen_checkpoint:
+            return
+        self._has_chosen_checkpoint = True
+        if cycle.resumes_from_framework(None):
+            cycle.restore(None, steps=0, strict=False)
+            for optimizer in internals.prepared(self._accelerator).optimizers:
+                optimizer.zero_grad()  # the gradients belong to the initial weights
+
+    def _may_load(self, checkpoint: str) -> bool:
+        """The job decides where training begins. A later `load_state` is the script's own business."""
+        cycle = self._local_training()
+        if cycle is None or self._has_chosen_checkpoint:
+            return True
+        self._has_chosen_checkpoint = True
+        return cycle.resumes_from_framework(checkpoint)
+
+    def _local_training(self) -> LocalTraining | None:
+        return next((cycle for cycle in self.cycles.values() if isinstance(cycle, LocalTraining)), None)
+
     def _save(self, models: Any, weights: Any, directory: str) -> None:
         self._check_all_ranks_save(Path(directory))
         for cycle in self.cycles.values():
             cycle.save(Path(directory))
-            if isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1:  # so all ranks are known to be here
+            if not isinstance(cycle, LocalTraining) or not cycle.local.group_spans_replicas:
+                continue
+            if cycle.local.replica_size > 1:  # so all ranks are known to be here
                 cycle.local.kvstore.barrier()  # unlike the script's next collective, it survives a slow download
 
     def _check_all_ranks_save(self, directory: Path) -> None:
@@ -93,4 +118,4 @@ class Extension:
 
     def _clear(self) -> None:
         self.patches.close()
-        self.cycles, self._metrics = {}, None
+        self.cycles, self._metrics, self._has_chosen_checkpoint = {}, None, False

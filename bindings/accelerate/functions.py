@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import atexit
 import logging
+from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.extension import Extension
+from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.ddp.buckets import Patterns
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.shared_loader import DataSettings
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
@@ -58,8 +64,10 @@ def use_local_steps(
     """Let replicas train independently, and synchronize their models every `sync_every` steps of `optimizer`.
 
     A replica is one machine, or one process if the job has a single machine. Call this on every process, after
-    `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step. In a
-    single process it only logs a warning.
+    `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step, or
+    train on the loader of its `share_data`. In a single process it only logs a warning.
+
+    Periodic checkpoints include the prepared optimizers and schedulers.
 
     Args:
         model, optimizer: what `accelerator.prepare` returned. Of several optimizers, pass the one that steps last.
@@ -107,7 +115,12 @@ def use_local_steps(
         )
         if internals.uses_fsdp2(accelerator):
             extension.patches.wrap(accelerator, "save_state", internals.save_first_replica)
-        _warn_of_setup(internals.prepared(accelerator), module)
+        _warn_of_setup(internals.prepared(accelerator), module, cycle.local)
+        cycle.register(internals.prepared(accelerator).optimizers)
+        register_scheduler = partial(_register_scheduler, accelerator, cycle)
+        for scheduler in internals.prepared(accelerator).schedulers:
+            register_scheduler(scheduler)
+        internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
     return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 
 
@@ -117,8 +130,10 @@ class LocalStepsHandle:
     def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
         self._cycle = local
         self._steps = 0
-        patches = Extension.of(accelerator).patches
-        internals.after_update(patches, accelerator, optimizer, self._step)
+        self._accelerator = accelerator
+        self._extension = extension = Extension.of(accelerator)
+        patches = extension.patches
+        internals.around_update(patches, accelerator, optimizer, self._before_step, self._step)
         atexit.register(self._warn_if_unfinished)
         patches.callback(atexit.unregister, self._warn_if_unfinished)
 
@@ -127,10 +142,63 @@ class LocalStepsHandle:
         """The number of optimizer steps so far, those before `accelerator.load_state` included."""
         return self._steps if self._cycle is None else self._cycle.local.steps
 
+    @property
+    def local(self) -> LocalSteps | None:
+        """The `LocalSteps` of this run, for example for `register_state`. None in a single process."""
+        if self._cycle is None:
+            return None
+        return self._cycle.local
+
+    def share_data(
+        self,
+        loader: Any,
+        *,
+        epochs: float | None = None,
+        steps: int | None = None,
+        scheduler: Any | Iterable[Any] = (),
+        seed: int = 0,
+    ) -> JobLoader | SingleProcessLoader:
+        """Return the loader to train on; see `kvstore.bindings.torch.LocalSteps.share_data`. Its end calls `finish`.
+
+        Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`. The prepared
+        schedulers end with the job, if they were created as accelerate expects: with `epochs` for the steps of the
+        unprepared loader, with `steps` for that number times `accelerator.num_processes`.
+
+        Args:
+            loader: the training loader, prepared or not.
+            scheduler: further schedulers, which were not prepared.
+
+        Raises:
+            ConfigError: the accelerator has `split_batches`. Otherwise as `LocalSteps.share_data`.
+        """
+        accelerator, cycle = self._accelerator, self._cycle
+        accumulation_steps = accelerator.gradient_accumulation_steps
+        settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
+        if cycle is None:
+            return SingleProcessLoader(accelerator, loader, settings, lambda: self.steps)
+        check_shared_data(accelerator)
+        loader = unprepared(accelerator, loader)
+        shared = cycle.share_data(
+            loader, epochs=epochs, steps=steps, scheduler=scheduler, accumulation_steps=accumulation_steps, seed=seed
+        )
+        position = shared.position_in(settings.steps_of(loader))
+        if epochs is None:
+            position = partial(_accelerated_position, cycle.local, accelerator.num_processes)
+        for prepared in internals.prepared(accelerator).schedulers:
+            if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
+                cycle.local.schedules.drive(prepared.scheduler, position)
+        return JobLoader(accelerator, shared, self._extension.before_training, self.finish)
+
     def finish(self) -> None:
         """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""
         if self._cycle is not None:
+            self._extension.before_training()
             self._cycle.finish()
+
+    def _before_step(self) -> None:
+        if self._cycle is not None:
+            self._extension.before_training()
+            self._cycle.local.schedules.before_update()
 
     def _step(self) -> None:
         self._steps += 1
@@ -142,6 +210,21 @@ class LocalStepsHandle:
             log.warning(
                 "the replicas' models may differ: call finish() on the result of use_local_steps after training"
             )
+
+
+def _register_scheduler(accelerator: Any, cycle: LocalTraining, prepared: Any) -> None:
+    if is_schedule(prepared.scheduler):
+        stride = 1
+        if prepared.step_with_optimizer and not prepared.split_batches:
+            stride = accelerator.num_processes
+        # The rounds run within `optimizer.step`, and the script steps the scheduler afterwards.
+        cycle.local.schedules.describe(prepared.scheduler, stride, steps_later=True)
+    cycle.register([prepared.scheduler])
+
+
+def _accelerated_position(local: LocalSteps, processes: int) -> int:
+    """A prepared scheduler takes one step for each process."""
+    return local.steps * processes
 
 
 def _check_arguments(accelerator: Any, model: nn.Module) -> None:
@@ -160,9 +243,10 @@ def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
     return None
 
 
-def _warn_of_setup(prepared: internals.Prepared, module: nn.Module) -> None:
+def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: LocalSteps) -> None:
     remedy = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
-    checks.warn_of_dispatching(prepared.loaders, remedy)
+    if local.group_spans_replicas:
+        checks.warn_of_dispatching(prepared.loaders, remedy)
     own = set(module.parameters())
     if any(p.requires_grad and p not in own for model in prepared.models for p in model.parameters()):
         log.warning(

@@ -4,10 +4,11 @@
 |---|---|---|
 | `_models`, `_optimizers`, `_schedulers`, `_dataloaders` | read | nothing else lists what `prepare` has returned |
 | `load_state` | wrapped | its hook runs before the model is loaded |
-| `log`, `free_memory`, `prepare_optimizer`, `prepare_model` | wrapped | they have no hook |
+| `log`, `free_memory`, `prepare_optimizer`, `prepare_model`, `prepare_scheduler` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
+| the class `BatchSamplerShard` | recognized | a prepared loader keeps no reference to the original |
 | `state.parallelism_config`, `device_mesh` | set, in a Trainer | the accelerator exists before a callback is called |
 | PyTorch's `DefaultSavePlanner` | replaced during a save | accelerate takes no planner for sharded state dicts |
 """
@@ -21,16 +22,20 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from torch.utils.data import IterableDataset
+
 from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
-_WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model")
+_WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")
 
 
 def check(accelerator: Any) -> None:
     """Raise NotSupportedError if this version of accelerate lacks one of the members."""
     require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "ddp_handler")
-    require("accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher")
+    require(
+        "accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher", "data_loader.BatchSamplerShard"
+    )
 
 
 def uses_fsdp2(accelerator: Any) -> bool:
@@ -82,8 +87,19 @@ def dispatches_batches(loader: Any) -> bool:
     return isinstance(loader, sys.modules["accelerate"].data_loader.DataLoaderDispatcher)
 
 
+def unsharded_batch_sampler(loader: Any) -> Any:
+    """Return the batch sampler of a prepared loader as it was before. A stream has none."""
+    if isinstance(loader.dataset, IterableDataset):
+        return None
+    batch_sampler = loader.batch_sampler
+    if isinstance(batch_sampler, sys.modules["accelerate"].data_loader.BatchSamplerShard):
+        return batch_sampler.batch_sampler
+    return batch_sampler or loader.sampler
+
+
 def add_hooks(
     accelerator: Any,
+    may_load: Callable[[str], bool],
     after_load: Callable[[Path], None],
     metrics: Callable[[], dict[str, float]],
     before_free: Callable[[], None],
@@ -91,8 +107,10 @@ def add_hooks(
     """Extend `load_state`, `log` and `free_memory` for as long as the accelerator lives."""
     directories: list[Path] = []  # `load_state` may choose the directory itself
 
-    def load_state(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        result = method(*args, **kwargs)
+    def load_state(method: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        if not may_load(str(input_dir or "the latest checkpoint")):
+            return None
+        result = method(input_dir, *args, **kwargs)
         after_load(directories.pop())
         return result
 
@@ -108,20 +126,24 @@ def add_hooks(
         Patches().wrap(accelerator, wrapper.__name__, wrapper)
 
 
-def after_update(patches: Patches, accelerator: Any, optimizer: Any, callback: Callable[[], None]) -> None:
-    """Call `callback` after each `step` that ends an accumulation, also one that the gradient scaler skips."""
+def around_update(
+    patches: Patches, accelerator: Any, optimizer: Any, before: Callable[[], None], after: Callable[[], None]
+) -> None:
+    """Call these around each `step` that ends an accumulation, also one that the gradient scaler skips."""
 
     def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if accelerator.sync_gradients:
+            before()
         result = method(*args, **kwargs)
         if accelerator.sync_gradients:
-            callback()
+            after()
         return result
 
     patches.wrap(optimizer, "step", step)
 
 
 def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Callable[[Any], None]) -> None:
-    """Call `callback` with each result of `prepare_model` or `prepare_optimizer`, which `prepare` calls too."""
+    """Call `callback` with each result of a method such as `prepare_model`, which `prepare` calls too."""
 
     def prepare(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = method(*args, **kwargs)

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import inspect
 import logging
+import tempfile
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -39,6 +40,16 @@ _using_job: list[LocalSteps] = []
 """The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
 _FROM_FRAMEWORK = ("optimizer", "ddp")
 """The arguments of `LocalSteps` that are not settings, because each run has its own."""
+
+
+class _Found(NamedTuple):
+    """The checkpoint from which a replica's framework has resumed."""
+
+    name: str
+    has_state: bool
+    """Whether it has the files of `LocalSteps`."""
+    steps: int
+    scheduler_positions: list[int]
 
 
 class LocalTraining(LifeCycle):
@@ -177,19 +188,25 @@ class LocalTraining(LifeCycle):
         """All processes of a replica call it together, but no replica waits for another."""
         self.local.save_checkpoint(directory, *self._training.replica_state())
 
-    def restore(self, directory: Path, steps: int, strict: bool) -> None:
+    def restore(self, directory: Path | None, steps: int, strict: bool) -> None:
         """A replica that is a process group of its own may lack its files. All then continue from the first one's."""
+        if directory is None:
+            with tempfile.TemporaryDirectory(prefix="no-checkpoint.") as empty:
+                self.restore(Path(empty), steps, strict)
+            return
         found = torch.tensor([int(LocalSteps.has_checkpoint(directory))], device=self._training.device)
         if dist.is_initialized():  # also a machine that lacks its files has to take part
             dist.all_reduce(found)
-        has_state = bool(found)
+        own = first = _Found(directory.name, bool(found), steps, self.local.schedules.positions())
         if not self.local.group_spans_replicas:
-            has_state, steps = self.local.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
+            first = _Found(*self.local.first_replica_value(own, "the checkpoint") or own)
             strict = False
-        if has_state:
+        if first.has_state:
             self.local.load_checkpoint(directory, *self._training.replica_state(), strict=strict)
         else:
-            self._restart(str(directory), steps)
+            self._restart(str(directory), first.steps)
+        if own.name != first.name:  # the framework has not loaded the schedulers of that step
+            self.local.schedules.adopt(first.scheduler_positions)
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
         if collective and self.local in self._open:

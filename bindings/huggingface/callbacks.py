@@ -8,6 +8,7 @@ import logging
 import math
 import tempfile
 import time
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -22,11 +23,14 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.frameworks.replica_state import ReplicaState
-from kvstore.bindings.frameworks.wrappers import ddp_around
+from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of, optimizers_of
+from kvstore.bindings.huggingface.shared_data import SharedData
+from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
@@ -36,7 +40,7 @@ from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
 try:
-    from transformers import TrainerCallback
+    from transformers import DefaultFlowCallback, TrainerCallback
 except ImportError as error:
     raise ImportError(
         f"kvstore.bindings.huggingface needs transformers ({error}): pip install transformers accelerate",
@@ -184,8 +188,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     """Lets replicas train independently, and synchronizes their models every `sync_every` optimizer steps.
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
-    Under `gradkv launch`, it is one worker with its own Trainer; frozen parameters are not compared then, so
-    load the same model on all workers. In a single process the callback only logs a warning.
+    Under `gradkv launch`, it is one worker with its own Trainer, of one process or several; frozen parameters are not
+    compared then, so load the same model on all workers. In a single process the callback only logs a warning.
 
     Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
     Add it with `LocalStepsCallback(sync_every=100).attach(trainer)`.
@@ -193,6 +197,9 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     Args:
         sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`. `every` is an alias of `sync_every`.
             `optimizer` and `ddp` come from the Trainer.
+        share_data: True divides the training data among the processes that are present, and ends the job and its
+            schedule when they have seen it `num_train_epochs` times, or at `max_steps`. Give every Trainer the whole
+            dataset. With False the Trainer shards the data over its own process group only.
         gather_within_replica: True limits all of the accelerator's collectives within a training step to the replica.
             That is wrong for code that needs the values of all ranks, for example to index them by its rank. By
             default it applies only to the methods of TRL's SFT, DPO, KTO and reward trainers.
@@ -203,21 +210,56 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         every: int | None = None,
         *,
         sync_every: int | None = None,
+        share_data: bool = False,
         gather_within_replica: bool = False,
         **settings: Any,
     ) -> None:
-        if not isinstance(gather_within_replica, bool):
-            raise refused("gather_within_replica", repr(gather_within_replica), "True or False")
+        for name, switch in (("share_data", share_data), ("gather_within_replica", gather_within_replica)):
+            if not isinstance(switch, bool):
+                raise refused(name, repr(switch), "True or False")
         super().__init__(LocalTraining(settings | {"every": every, "sync_every": sync_every}))
         self._gather_within_replica = gather_within_replica
-        self._round_deadline = settings.get("round_deadline")
+        self._share_data = share_data
+        self._data: SharedData | None = None
+        self._settings = settings
         self._started = False
         self._collectives: DeferredCollectives | None = None
         self._before_finish: tuple[int, Path] | None = None
         """The last step, and a directory with the replicas' state before they were merged at that step."""
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_started": False, "_collectives": None}
+        return super().__getstate__() | {"_started": False, "_collectives": None, "_data": None}
+
+    @property
+    def local(self) -> LocalSteps | None:
+        """The `LocalSteps` of the current or last call of `train`. None before that, and in a single process."""
+        if not self._started:
+            return None
+        return self._cycle.local
+
+    @property
+    def loader(self) -> SharedLoader | None:
+        """With `share_data`, the job's data and progress in the current or last call of `train`."""
+        return self._cycle.loader
+
+    def attach(self, trainer: Any) -> None:
+        super().attach(trainer)
+        if self._share_data and self._attached is not None:
+            self._attached.around_training(partial(self._sharing_data, trainer))
+
+    attach.__doc__ = _Callback.attach.__doc__
+
+    @contextlib.contextmanager
+    def _sharing_data(self, trainer: Any) -> Iterator[None]:
+        if not self._cycle.has_store or self not in callbacks_of(trainer, LocalStepsCallback):
+            yield
+            return
+        self._data = SharedData(trainer)
+        try:
+            yield
+        finally:
+            self._data.close()
+            self._data = None
 
     def _prepare(self, trainer: Any) -> None:
         # DDP would broadcast the whole model at the start, while `LocalSteps` sends only what differs.
@@ -233,10 +275,11 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             ConfigError: FSDP2 has no replicas.
             KVStoreError: as `kvstore.bindings.torch.LocalSteps`.
         """
-        if self._round_deadline is not None and args.world_size > 1:
-            allowed = "None for a Trainer of several processes, which take the same steps; or use gradkv launch"
-            raise refused("round_deadline", self._round_deadline, allowed)
+        if self._share_data and self._data is None and self._cycle.has_store:
+            raise ConfigError("share_data=True has to replace the Trainer's loader: use callback.attach(trainer)")
         self._close()
+        if self._data is not None:
+            self._data.close()  # the Trainer has set up its loop, so it gets the user's arguments back
         first, self._started, self._collectives, self._before_finish = not self._started, False, None, None
         run = self._new_run(state)
         if run is None:
@@ -253,7 +296,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
                 optimizers=partial(optimizers_of, run.trainer),
                 ddp=ddp_around(run.trainer.model_wrapped),
             )
-        self._started = self._cycle.start(training, sync_frozen=args.world_size > 1)
+        self._started = self._cycle.start(training, sync_frozen=None)
         if not self._started:
             return
         local, self._run = self._cycle.local, run  # if restoring fails, the next run closes this one
@@ -261,20 +304,46 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             TRAINING_UNFINISHED.set()  # the Trainer has no event for an exception
         elif first:
             _warn_of_shared_gpus(args, local)
-        local.register_state(*filter(None, (others.get("optimizer"), others.get("lr_scheduler"))))
+        if local.group_spans_replicas:
+            _check_common_steps(args, state, self._settings, self._cycle.sync_every)
+        else:
+            self._register_buffers(args, model)
+        self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
-            if run.resumed_from is not None and not local.kvstore.replaces:
-                self._cycle.restore(run.resumed_from, state.global_step, strict=args.world_size > 1)
             self._extend(run)
             run.save_first_replica()
-            if args.world_size > 1:
+            if local.group_spans_replicas:
                 loader = others.get("train_dataloader")
                 self._collectives = DeferredCollectives(
                     run, loader, self._cycle.sync_every, local.replica_group, self._gather_within_replica
                 )
             _warn_of_evaluation(args, state, self._cycle.sync_every)
-        if local.steps:  # the job resumed from a periodic checkpoint, or this worker replaces a lost one
-            state.global_step = local.steps
+
+    def _register_buffers(self, args: Any, model: Any) -> None:
+        """Include them in periodic checkpoints, as `sync_frozen=True` would."""
+        if "sync_frozen" in self._settings or not persistent_buffers(model):
+            return
+        # The entries of a checkpoint are numbered, and those of a released script of one process have no buffers.
+        if self._share_data or args.world_size > 1:
+            self._cycle.register([unwrapped(model)])
+
+    def _resume(self, run: TrainerRun | None, state: Any, optimizer: Any, scheduler: Any) -> None:
+        """Continue from where the job is, which need not be the checkpoint that this Trainer has loaded."""
+        cycle = self._cycle
+        cycle.register(filter(None, [optimizer]))
+        if self._data is None:
+            cycle.register(filter(None, [scheduler]))
+        else:
+            self._data.start(cycle)
+        if run is not None:
+            found = run.resumed_from and str(run.resumed_from)
+            if cycle.resumes_from_framework(found):
+                cycle.restore(run.resumed_from, state.global_step, strict=True)
+            state.global_step = cycle.local.steps
+        elif cycle.local.steps:
+            state.global_step = cycle.local.steps
+        if self._data is not None:
+            self._data.start_schedule(cycle)
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Follow a callback that has replaced the Trainer's optimizer."""
@@ -286,19 +355,28 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         if self._started:
             self._cycle.step()
         if self._run is not None:
-            if self._cycle.local.steps > state.global_step:  # this worker has joined or was late, and has caught up
-                state.global_step = self._cycle.local.steps
-                control.should_training_stop |= state.global_step >= state.max_steps
+            self._follow_job(args, state, control)
             if control.should_log or state.global_step % self._cycle.sync_every == 0:
                 self._flush()
             if control.should_training_stop:
                 self._finish_resumably(self._run)
 
+    def _follow_job(self, args: Any, state: Any, control: Any) -> None:
+        """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
+        before = state.global_step, state.max_steps
+        state.global_step = self._cycle.local.steps
+        if self._data is not None:
+            self._data.update(control)
+        if (state.global_step, state.max_steps) != before:
+            # It has decided by the old numbers whether to log, evaluate, save and stop.
+            DefaultFlowCallback().on_step_end(args, state, control)
+
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Synchronize after the last epoch, before the Trainer evaluates and saves."""
         if control.should_log:
             self._flush()
-        if self._run is not None and (control.should_training_stop or math.ceil(state.epoch) >= state.num_train_epochs):
+        is_last_epoch = self._data is None and math.ceil(state.epoch) >= state.num_train_epochs
+        if self._run is not None and (control.should_training_stop or is_last_epoch):
             self._finish_resumably(self._run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
@@ -306,7 +384,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         if self._started:
             self._cycle.finish()
         # Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that argument.
-        if self._run is not None and (args.load_best_model_at_end or args.world_size == 1):
+        if self._run is not None and (args.load_best_model_at_end or not self._cycle.local.group_spans_replicas):
             local = self._cycle.local
             job = local.kvstore if isinstance(local.kvstore, StoreView) else local.kvstore.checkpoints
             if not job.workers_replaceable:  # a replacement worker takes no part in broadcasts
@@ -345,8 +423,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             self._finish_resumably(run)
         if (saved := self._state_before_finish(run.trainer.state.global_step)) is None:
             super()._before_save()
-            if run.trainer.args.world_size > 1:  # unlike the process group's barrier, it survives a slow download
-                self._cycle.local.kvstore.barrier()
+            if self._cycle.local.group_spans_replicas:
+                self._cycle.local.kvstore.barrier()  # unlike the process group's barrier, it survives a slow download
             return
         self._saved = run.checkpoint_dir
         self._saved.mkdir(parents=True, exist_ok=True)
@@ -369,6 +447,23 @@ def _uses_local_steps(trainer: Any) -> bool:
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:
     return [ReplicaState([trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)]
+
+
+def _check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: int) -> None:
+    """Refuse settings with which one replica would skip a step at which the Trainer waits for all of its processes."""
+    remedy = "or make each machine a Trainer of its own: gradkv launch (or join) ... -- torchrun --standalone ..."
+    if settings.get("round_deadline") is not None:
+        allowed = f"None where one Trainer spans several replicas, since a late one skips steps; {remedy}"
+        raise refused("round_deadline", settings["round_deadline"], allowed)
+    if not settings.get("balance"):
+        return
+    problem = f"with balance=True, replicas have only the multiples of sync_every, {sync_every}, in common"
+    if args.max_steps <= 0 or args.max_steps % sync_every:
+        raise ConfigError(f"{problem}: set max_steps to such a multiple, {remedy}")
+    for kind in ("logging", "eval", "save"):
+        strategy = getattr(args, f"{kind}_strategy")
+        if strategy == "epoch" or (strategy == "steps" and getattr(state, f"{kind}_steps") % sync_every):
+            raise ConfigError(f"{problem}: set {kind}_strategy='steps' and {kind}_steps to such a multiple, {remedy}")
 
 
 def _warn_of_shared_gpus(args: Any, local: LocalSteps) -> None:

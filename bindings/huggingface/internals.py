@@ -10,14 +10,17 @@
 | `training_step`, and the accelerator's collectives | wrapped | they take no process group |
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
-| `callback_handler` | read | nothing else lists the callbacks |
+| `callback_handler` | read, and given a new scheduler | nothing else lists the callbacks |
+| `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +44,25 @@ def optimizers_of(trainer: Any) -> list[Any]:
     return [trainer.optimizer]
 
 
+def has_own_scheduler(trainer: Any) -> bool:
+    """Whether the next training loop will use the Trainer's present scheduler, instead of creating one."""
+    require("transformers", trainer, "_created_lr_scheduler")
+    return trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
+
+
+def replace_scheduler(trainer: Any, steps: int) -> None:
+    """Have a Trainer that is about to take its first step create its scheduler again, for so many steps."""
+    trainer.lr_scheduler = None
+    trainer.create_scheduler(num_training_steps=steps)
+    trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
+
+
+def set_progress_bar_total(trainer: Any, steps: int) -> None:
+    for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
+        if callback.training_bar is not None:
+            callback.training_bar.total = steps
+
+
 class AttachedTrainer(Patches):
     """The Trainer that was passed to `attach`. It is patched until `close`.
 
@@ -56,6 +78,15 @@ class AttachedTrainer(Patches):
         self.train_arguments: Mapping[str, Any] = {}
         # Not `train`: it may get True instead of a directory, and subclasses give it other signatures.
         self.wrap(trainer, "_inner_training_loop", self._record_arguments)
+
+    def around_training(self, context: Callable[[], AbstractContextManager[Any]]) -> None:
+        """Run each training loop within a new `context()`, from before the Trainer creates its loader."""
+
+        def training_loop(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            with context():
+                return method(*args, **kwargs)
+
+        self.wrap(self.trainer, "_inner_training_loop", training_loop)
 
     def _record_arguments(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.train_arguments = kwargs

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,6 +23,7 @@ from kvstore.bindings.torch.edits.hooks import StepHooks, unwrap
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.scheduler_chain import SchedulerChain
+from kvstore.errors import ParameterError
 from kvstore.values.progress import SCHEDULERS
 from torch.optim import Optimizer
 
@@ -86,13 +87,17 @@ class Schedules:
         entry = self._entry(scheduler)
         entry.stride, entry.steps_later = stride, steps_later
         if steps_later:
-            self._hooks.add(scheduler.optimizer)
+            with suppress(ParameterError):  # a script's own class has no hooks, so the binding calls `before_update`
+                self._hooks.add(scheduler.optimizer)
 
     def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
-        """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does."""
+        """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does.
+
+        Raises ParameterError: that is no optimizer of torch.optim.
+        """
+        self._hooks.add(scheduler.optimizer)
         entry = self._entry(scheduler)
         entry.position = position
-        self._hooks.add(scheduler.optimizer)
         entry.chain.move_to({scheduler: position()})
 
     def after_local_step(self, steps_before: int) -> None:
@@ -111,13 +116,28 @@ class Schedules:
             entry.first_position = entry.scheduler.last_epoch
             entry.first_step = self._link.steps - entry.first_position // entry.stride
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        """The optimizers' pre-hook."""
+    def positions(self) -> list[int]:
+        """Return how often the script has stepped each scheduler."""
+        return [entry.scheduler.last_epoch // entry.stride for entry in self._entries.values()]
+
+    def adopt(self, positions: Sequence[int]) -> None:
+        """Take another replica's `positions`, after loading its checkpoint."""
+        for entry, position in zip(self._entries.values(), positions, strict=False):
+            if entry.position is None:
+                entry.chain.move_to({entry.scheduler: position * entry.stride})
+        self.after_load()
+
+    def before_update(self) -> None:
+        """The next training step is about to change the weights, so the script has stepped all schedulers."""
         if self._has_new_step:
             self._has_new_step = False
             for entry in self._entries.values():
                 if entry.steps_later:
                     self._follow(entry)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """The optimizers' pre-hook."""
+        self.before_update()
         positions, chain = {}, None
         for entry in self._entries.values():
             if entry.position is not None and unwrap(entry.chain.optimizer) is optimizer:

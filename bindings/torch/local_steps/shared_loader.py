@@ -24,7 +24,7 @@ from torch.utils.data import (
 
 _OWNER = "share_data"
 _Positive = Annotated[int, Meta(ge=1)]
-_LOADER_OPTIONS = (
+LOADER_OPTIONS = (
     "collate_fn",
     "num_workers",
     "pin_memory",
@@ -81,7 +81,7 @@ class SharedLoader:
         self._samples = samples
         self._link = link
         self._size = len(loader.dataset)
-        options = {name: getattr(loader, name) for name in _LOADER_OPTIONS}
+        options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
         self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
 
     @property

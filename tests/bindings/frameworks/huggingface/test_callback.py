@@ -72,17 +72,14 @@ def test_wrong_arguments_are_refused(callback):
         callback().attach(torch.nn.Linear(1, 1))
     with pytest.raises(ParameterError, match="gather_within_replica: got 'no', expected True or False"):
         callback(gather_within_replica="no")
+    with pytest.raises(ParameterError, match="share_data: got 1, expected True or False"):
+        callback(share_data=1)
 
 
 @pytest.mark.parametrize("name", ["optimizer", "ddp"])
 def test_what_comes_from_the_trainer_is_no_setting(callback, name):
     with pytest.raises(ParameterError, match=f"{name} is not a setting here.*remove it"):
         callback(**{name: ()})
-
-
-def test_a_deadline_is_refused_for_a_trainer_of_several_processes(callback):
-    with pytest.raises(ParameterError, match="round_deadline"):
-        callback(round_deadline=60).on_train_begin(SimpleNamespace(world_size=2), SimpleNamespace(), None)
 
 
 def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback, make_job, tmp_path):

@@ -16,8 +16,8 @@ from tests.scripts.test_examples import ROOT, run, run_program
 
 pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="pip install '.[huggingface]' in a clone")
 
-TRAINER, ACCELERATE, LAUNCH = (
-    Path(__file__).with_name(f"{name}_job.py") for name in ("trainer", "accelerate", "launch")
+TRAINER, ACCELERATE, SHARED_DATA, LAUNCH = (
+    Path(__file__).with_name(f"{name}_job.py") for name in ("trainer", "accelerate", "shared_data", "launch")
 )
 FINGERPRINT = """
 import hashlib
@@ -38,6 +38,11 @@ def test_trainer(scenario, request, preloaded):
 @scenarios_of(ACCELERATE)
 def test_accelerate(scenario, request, preloaded):
     assert_passes(request, ACCELERATE, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder))
+
+
+@scenarios_of(SHARED_DATA)
+def test_shared_data(scenario, request, preloaded):
+    assert_passes(request, SHARED_DATA, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder))
 
 
 @scenarios_of(LAUNCH)

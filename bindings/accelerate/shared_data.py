@@ -1,0 +1,114 @@
+"""`LocalStepsHandle.share_data`: the loader and the schedulers of an accelerate script follow the job."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader
+
+from kvstore.bindings.accelerate import internals
+from kvstore.bindings.torch.local_steps.shared_loader import LOADER_OPTIONS, DataSettings, SharedLoader
+from kvstore.errors import ConfigError
+
+
+class JobLoader:
+    """A `SharedLoader` whose batches are on the accelerator's device, and whose last pass ends with `finish`."""
+
+    def __init__(
+        self, accelerator: Any, shared: SharedLoader, before_pass: Callable[[], None], finish: Callable[[], None]
+    ) -> None:
+        self._accelerator = accelerator
+        self._shared = shared
+        self._before_pass = before_pass
+        self._finish = finish
+        self._has_finished = False
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._shared, name)
+
+    def __len__(self) -> int:
+        return len(self._shared)
+
+    def __iter__(self) -> Iterator[Any]:
+        accelerator = self._accelerator
+        self._before_pass()
+        for batch in self._shared:
+            if accelerator.device_placement:
+                utils = sys.modules["accelerate.utils"]
+                yield utils.send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
+            else:
+                yield batch
+        if self._shared.is_done and not self._has_finished:
+            self._has_finished = True
+            self._finish()
+
+
+class SingleProcessLoader:
+    """Stands in for a `JobLoader` in a process that trains alone, so that the same script runs there."""
+
+    def __init__(self, accelerator: Any, loader: Any, settings: DataSettings, steps: Callable[[], int]) -> None:
+        self._loader = accelerator.prepare_data_loader(loader)
+        self._settings = settings
+        self._steps = steps
+        self.dataset = loader.dataset
+
+    @property
+    def total_steps(self) -> int:
+        return self._settings.steps_of(self._loader)
+
+    @property
+    def epoch(self) -> float:
+        return self._steps() * (self._settings.epochs or 1) / self.total_steps
+
+    @property
+    def is_done(self) -> bool:
+        return self._steps() >= self.total_steps
+
+    def set_epoch(self, epoch: int) -> None:
+        self._loader.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        if self._settings.epochs is None:
+            return self.total_steps * self._settings.accumulation_steps
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        while not self.is_done:
+            steps_before = self._steps()
+            for batch in self._loader:
+                yield batch
+                if self.is_done:
+                    return
+            if self._settings.epochs is not None or self._steps() == steps_before:
+                return
+
+
+def unprepared(accelerator: Any, loader: Any) -> Any:
+    """Return a loader over the whole dataset, as it was before `accelerator.prepare`. Raises ConfigError."""
+    if not any(loader is prepared for prepared in internals.prepared(accelerator).loaders):
+        return loader
+    options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
+    batch_sampler = internals.unsharded_batch_sampler(loader)
+    if batch_sampler is None:
+        if accelerator.num_processes > 1 and not internals.dispatches_batches(loader):
+            raise ConfigError(
+                "accelerator.prepare has sharded this stream over the processes of one machine: leave the loader out "
+                "of prepare, and pass it to share_data as it is"
+            )
+        return DataLoader(loader.dataset, loader.batch_size, **options)
+    if type(batch_sampler) is not BatchSampler:
+        return DataLoader(loader.dataset, batch_sampler=batch_sampler, **options)  # `share_data` says what is wrong
+    return DataLoader(loader.dataset, batch_sampler.batch_size, sampler=batch_sampler.sampler, **options)
+
+
+def check_shared_data(accelerator: Any) -> None:
+    """Raise ConfigError if the accelerator makes a process's batch size depend on its machine."""
+    if accelerator.split_batches:
+        raise ConfigError(
+            "split_batches divides each batch among the processes of one machine, but share_data divides the data "
+            "among those of the whole job: remove split_batches, and give the batch size of one process"
+        )

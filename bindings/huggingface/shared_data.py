@@ -1,0 +1,117 @@
+"""`share_data=True` under the Trainer: its batches, epochs, last step and schedule become those of the job.
+
+The Trainer derives all of these from the length of its loader, before the job is known. So it gets a loader without a
+length, which makes it train until a callback stops it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sized
+from typing import Any
+
+from kvstore.bindings.accelerate.shared_data import check_shared_data
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.huggingface import internals
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.errors import ConfigError
+
+
+class SharedData:
+    """One call of `train`. It is also the Trainer's loader.
+
+    The Trainer is patched from the constructor until `close`, which has to precede `start`.
+    """
+
+    loader: SharedLoader
+
+    def __init__(self, trainer: Any) -> None:
+        """Call it before the training loop. Raises ConfigError or ParameterError if the data cannot be shared."""
+        args = trainer.args
+        check_shared_data(trainer.accelerator)
+        self._trainer = trainer
+        self._steps: int | None = None
+        self._epochs: float | None = None
+        if args.max_steps > 0:
+            self._steps = args.max_steps
+        else:
+            self._epochs = args.num_train_epochs
+            _check_stretchable(trainer)
+        self._completed_epochs = 0
+        self._patches = Patches()
+        self._patches.wrap(trainer, "get_train_dataloader", self._replace_loader)
+        self._patches.set(args, "ignore_data_skip", True)  # the job knows the position in the data
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.loader.batches()
+
+    def start(self, cycle: LocalTraining) -> None:
+        """Divide the data. Raises as `LocalSteps.share_data`."""
+        args = self._trainer.args
+        seed = args.seed
+        if args.data_seed is not None:
+            seed = args.data_seed
+        self.loader = cycle.share_data(
+            self._original,
+            epochs=self._epochs,
+            steps=self._steps,
+            accumulation_steps=args.gradient_accumulation_steps,
+            seed=seed,
+        )
+        self.dataset = self.loader.dataset
+
+    def start_schedule(self, cycle: LocalTraining) -> None:
+        """Give the Trainer the job's schedule. Call it after a checkpoint has been restored."""
+        trainer, state = self._trainer, self._trainer.state
+        # So `warmup_steps` counts optimizer steps, as usual, for as long as the job has the workers that began it.
+        steps = self.loader.initial_steps
+        if self._epochs is not None:
+            internals.replace_scheduler(trainer, steps)
+        cycle.register([trainer.lr_scheduler])
+        if is_schedule(trainer.lr_scheduler):
+            cycle.local.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
+        state.compute_steps(trainer.args, steps)
+        state.num_train_epochs = math.ceil(self._epochs or self.loader.epoch + 1)
+        self._completed_epochs = math.floor(self.loader.epoch)
+        self.update(trainer.control)
+
+    def update(self, control: Any) -> None:
+        """Copy the job's progress into the Trainer's state, after a step."""
+        state = self._trainer.state
+        state.epoch, state.max_steps = self.loader.epoch, self.loader.total_steps
+        internals.set_progress_bar_total(self._trainer, state.max_steps)
+        if math.floor(state.epoch) > self._completed_epochs:
+            self._completed_epochs = math.floor(state.epoch)
+            control.should_epoch_stop = True
+
+    def close(self) -> None:
+        self._patches.close()
+
+    def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
+        trainer = self._trainer
+        with Patches() as patches:
+            # Otherwise accelerate would shard the loader over the process group.
+            patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
+            self._original = get_train_dataloader()
+        if self._epochs is not None:
+            # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
+            longest = 1
+            if isinstance(getattr(self._original, "dataset", None), Sized):
+                longest = 2 * math.ceil(self._epochs) * len(self._original) + 1
+            self._patches.set(trainer.args, "max_steps", longest)
+        return self
+
+
+def _check_stretchable(trainer: Any) -> None:
+    if internals.has_own_scheduler(trainer) and is_schedule(trainer.lr_scheduler):
+        raise ConfigError(
+            "with share_data=True the number of steps in num_train_epochs depends on the workers, so the scheduler "
+            "that was passed to the Trainer cannot end with the job: use lr_scheduler_type, override "
+            "create_scheduler, or set max_steps"
+        )
+    if internals.optimizers_of(trainer) != [trainer.optimizer] or trainer.args.optim.endswith("layerwise"):
+        raise ConfigError(
+            "with share_data=True the schedule of a layer-wise optimizer cannot follow num_train_epochs: set max_steps"
+        )
