@@ -2,14 +2,15 @@
 
 In a checkpoint directory, rank R saves the hook of the Nth compressed model as `codec_hook.N.R.safetensors`: the
 serialized {'version': 1, 'hook': the hook's `state_dict`, 'shards': the processes of a replica under FSDP2, else 1 or
-absent}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`.
+absent}. Releases up to 0.2.0 wrote `codec_hook.N.R.pt`. Under `gradkv launch`, R is the process's `rank_in_job`, and
+each machine has the files of its own ranks.
 """
 
 from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
+from kvstore.bindings.torch.ddp.job import RankInJob, job_to_average_over, rank_in_job
 from kvstore.bindings.torch.ddp.reducer import Reducer
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
@@ -30,6 +32,7 @@ from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")
 
@@ -48,6 +51,9 @@ class Compressor(LifeCycle):
         self._number = number
         self._model: weakref.ref[nn.Module] | None = None
         self._shards = 1
+        self._spans_groups = False
+        """Whether the gradients are averaged over the process groups of several machines, under `gradkv launch`."""
+        self._has_ddp = True
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Compressor, (self._compression_params, self._exempt, self._number)
@@ -64,17 +70,24 @@ class Compressor(LifeCycle):
             ConfigError: the wrapper has another communication hook.
             ParameterError: a pattern of `exempt` matches no parameter.
         """
-        if not dist.is_initialized() or dist.get_world_size() == 1:
+        is_alone = not dist.is_initialized() or dist.get_world_size() == 1
+        self._spans_groups = job_to_average_over() is not None
+        if is_alone and not self._spans_groups:
             log.warning("training runs in a single process, so no gradients are exchanged or compressed: %s", remedy)
             return False
         model = uncompiled(model)
         if self._model is not None and self._model() is model:
             return True
+        self._has_ddp = True
         if isinstance(model, nn.parallel.DistributedDataParallel):
             self._hook, self._shards = self._hook_ddp(model), 1
         elif groups := parameter_groups(model):
             self._hook = average_shards(model, None, self._compression_params, exempt=self._exempt)
             self._shards = next(iter(groups)).mesh_info.shard_mesh_size
+        elif is_alone and not sharding_of(model):
+            self._hook, self._shards = codec_hook(self._compression_params, model=model, exempt=self._exempt), 1
+            self._hook._serve_without_ddp()
+            self._has_ddp = False
         else:
             sharding = sharding_of(model)
             found = f"managed by {sharding}" if sharding else f"a {type(model).__name__}"
@@ -83,7 +96,29 @@ class Compressor(LifeCycle):
                 f"{remedy}"
             )
         self._model = weakref.ref(model)
+        if self._spans_groups:
+            rank_in_job()  # all processes join now, since one alone may be the first to save
         return True
+
+    @property
+    def _place(self) -> RankInJob:
+        """This process among those whose gradients are averaged."""
+        return rank_in_job() if self._spans_groups else RankInJob(dist.get_rank(), dist.get_world_size())
+
+    @property
+    def needs_after_backward(self) -> bool:
+        """Whether no DDP calls the hook: the process is a whole machine of a job, and its model is not wrapped."""
+        return not self._has_ddp
+
+    def after_backward(self) -> None:
+        """If `needs_after_backward`, call it after each backward pass whose gradients DDP would have averaged."""
+        assert isinstance(self._hook, CodecHook)
+        self._hook._average_over_job()
+
+    def expect(self, step: int, settings: Mapping[str, object]) -> None:
+        """Have the first forward pass fail unless all machines of a job start at this step, with these settings."""
+        if isinstance(self._hook, CodecHook):
+            self._hook._expect(step, settings)
 
     def stats(self) -> dict[str, Any]:
         return self._hook.stats()
@@ -96,31 +131,33 @@ class Compressor(LifeCycle):
         """It involves no other rank."""
         directory.mkdir(parents=True, exist_ok=True)
         saved = {"version": FILE_VERSION, "hook": self._hook.state_dict(), "shards": self._shards}
-        save_states(saved, self._file(directory, dist.get_rank()))
+        save_states(saved, self._file(directory, self._place.rank))
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
-        """Rank 0's file serves a rank that has none, except for error feedback."""
-        rank = dist.get_rank()
-        files = [self._file(directory, saver, suffix) for saver in (rank, 0) for suffix in ("safetensors", "pt")]
-        path = next(filter(Path.exists, files), None)
-        if path is None:
+        """The lowest rank's file serves a rank that has none, except for error feedback."""
+        self.expect(steps, {})
+        rank, savers = self._place.rank, self._savers(directory)
+        if not savers:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
+        saved_by = rank if rank in savers else min(savers)
+        path = savers[saved_by]
         state, shards = _read(path)
         if shards != self._shards:
             text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
             log.warning(text, directory, shards, self._shards)
             return
-        saver = rank if path in files[:2] else 0, state["world_size"] * shards
-        if state["memory"] and saver != (rank, dist.get_world_size()):
+        saver = saved_by, state["world_size"] * shards
+        if state["memory"] and saver != self._place:
             log.warning("rank %d resumes without its error feedback: %s was saved by rank %d of %d", rank, path, *saver)
             state["memory"] = {}
         self._hook.load_state_dict(state)
 
     def save_dict(self, collective: bool) -> list[dict[str, Any]]:
-        """Return each rank's state, or one that serves all."""
+        """Return the state of each rank of the process group, or one that serves all."""
         own = self._hook.state_dict()
-        if own["memory"] and not collective and dist.get_rank() == 0:
+        rank, size = rank_and_size() or (0, 1)
+        if own["memory"] and not collective and rank == 0 and size > 1:
             log.warning("the ranks do not save this checkpoint at the same step, so it lacks their error feedback")
         states = gather_states(own, self._device) if collective else [own]
         return states if any(state["memory"] for state in states) else states[:1]
@@ -129,17 +166,20 @@ class Compressor(LifeCycle):
         if state is None:
             return
         first, codec = state[0], self._hook.state_dict()["codec"]
+        own = [saved for saved in state if (saved["rank"], saved["world_size"]) == self._place]
         if first["codec"] != codec:
             problem = f"was written with the codec {first['codec']!r}, not {codec!r}"
-        elif len(state) == dist.get_world_size():
-            self._hook.load_state_dict(state[dist.get_rank()])
+        elif own and (self._spans_groups or len(state) == self._place.world_size):
+            self._hook.load_state_dict(own[0])
             return
         else:
             self._hook.load_state_dict(first | {"memory": {}})
-            if not any(own["memory"] for own in state):
+            if not any(saved["memory"] for saved in state):
                 return
-            problem = f"holds the state of {len(state)} rank(s), not {dist.get_world_size()}"
-        if dist.get_rank() == 0:
+            problem = f"holds the state of {len(state)} rank(s), not {self._place.world_size}"
+            if self._spans_groups:
+                problem = f"lacks the state of rank {self._place.rank} of {self._place.world_size}"
+        if self._spans_groups or self._place.rank == 0:
             log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
 
     def _hook_ddp(self, ddp: nn.parallel.DistributedDataParallel) -> CodecHook:
@@ -154,8 +194,17 @@ class Compressor(LifeCycle):
         ddp.register_comm_hook(None, hook)
         return hook
 
-    def _file(self, directory: Path, rank: int, suffix: str = "safetensors") -> Path:
-        return directory / f"codec_hook.{self._number}.{rank}.{suffix}"
+    def _file(self, directory: Path, rank: int) -> Path:
+        return directory / f"codec_hook.{self._number}.{rank}.safetensors"
+
+    def _savers(self, directory: Path) -> dict[int, Path]:
+        """Return this model's files in a checkpoint, by rank. The current format takes precedence."""
+        files = {}
+        for suffix in ("pt", "safetensors"):
+            for path in directory.glob(f"codec_hook.{self._number}.*.{suffix}"):
+                if (rank := path.name.split(".")[2]).isdecimal():
+                    files[int(rank)] = path
+        return files
 
 
 def _read(path: Path) -> tuple[dict[str, Any], int]:

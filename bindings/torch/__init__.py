@@ -8,6 +8,7 @@
 | API | for scripts based on | the optimizer runs |
 |---|---|---|
 | `codec_hook`, `comm_hook` | DistributedDataParallel | in torch.optim |
+| `rank_in_job` | `DistributedSampler`, with `codec_hook` under `gradkv launch` | |
 | `DistributedOptimizer`, `broadcast_parameters`, `broadcast_optimizer_state` | Horovod, BytePS | in torch.optim |
 | `LocalSteps` | DiLoCo: one round per 100 steps | in torch.optim, and the outer optimizer in the store |
 | `ElasticSampler` | `DistributedSampler`, with `LocalSteps` whose workers come and go | |
@@ -23,7 +24,7 @@ except ModuleNotFoundError as error:
     raise ImportError("kvstore.bindings.torch requires PyTorch: pip install torch", name="torch") from error
 
 from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
-from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook
+from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook, rank_in_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.sampler import ElasticSampler
 from kvstore.bindings.torch.module import Module
@@ -44,4 +45,5 @@ __all__ = [
     "broadcast_parameters",
     "codec_hook",
     "comm_hook",
+    "rank_in_job",
 ]

@@ -13,12 +13,15 @@
 | `host`, `device` | encode and decode pieces in host memory, or on the gradients' device |
 | `channel` | the interface of exchanges, and the collectives that carry them between near ranks |
 | `streams/` | carries them between distant ranks |
+| `job` | recognizes a process group that is one worker of `gradkv launch`, and numbers all processes: `rank_in_job` |
+| `job_average`, `store_channel` | average over such a job after backward; carry its exchanges through the store |
 | `state` | the format of `state_dict` |
 """
 
 from kvstore.bindings.torch.ddp.buckets import Hook
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
+from kvstore.bindings.torch.ddp.job import rank_in_job
 from kvstore.bindings.torch.ddp.servers import comm_hook
 
-__all__ = ["CodecHook", "Hook", "average_shards", "codec_hook", "comm_hook"]
+__all__ = ["CodecHook", "Hook", "average_shards", "codec_hook", "comm_hook", "rank_in_job"]

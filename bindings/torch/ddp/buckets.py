@@ -58,7 +58,7 @@ class Names:
         if isinstance(model, nn.parallel.DistributedDataParallel):
             model = model.module
         named = {} if model is None else dict(model.named_parameters(remove_duplicate=False))
-        self._numbered = model is None
+        self.is_numbered = model is None
         self._names: dict[Tensor, str] = {}  # tensors hash by identity
         for name, parameter in named.items():
             self._names.setdefault(parameter, name)
@@ -72,7 +72,7 @@ class Names:
 
     def name(self, parameter: Tensor) -> str:
         """Return a parameter's name; a tied one has its first. Raises ConfigError if the model does not have it."""
-        if self._numbered:
+        if self.is_numbered:
             return self._names.setdefault(parameter, f"ddp.{len(self._names)}")
         if parameter not in self._names:
             raise ConfigError(

@@ -51,7 +51,9 @@ class FingerprintExchange:
     In most jobs that takes one all-gather. All ranks see the same fingerprints, so they all stop at the same one.
     """
 
-    def __init__(self, world_size: int) -> None:
+    def __init__(self, world_size: int, remedy: str = "") -> None:
+        """`remedy` is added to the warning."""
+        self._remedy = remedy
         self._exchanges_left = 0
         if world_size > 1:
             self._exchanges_left = _MOST_EXCHANGES
@@ -83,7 +85,7 @@ class FingerprintExchange:
         self._watched = max(gradients, key=lambda gradient: gradient.n).name
         warning = identical_batches_warning(self._fingerprints)
         if warning and channel.rank == 0:
-            log.warning("%s", warning)
+            log.warning("%s", f"{warning}. {self._remedy}" if self._remedy else warning)
         if warning or not may_be_identical(self._fingerprints):
             self._exchanges_left = 0
 

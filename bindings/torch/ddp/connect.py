@@ -13,6 +13,7 @@ import secrets
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -28,6 +29,10 @@ from kvstore.launchers.process_group import node_name
 from kvstore.network.addresses import is_loopback, outward_host
 from torch import Tensor
 
+LEADER_TIMEOUT = timedelta(hours=6)
+"""How long a rank waits for the one that exchanges through a store. That has the store's deadlines, which progress
+extends, and gloo reports its death at once."""
+
 _NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
 """The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
 ranks have to shut it down together, and the garbage collector would not."""
@@ -40,6 +45,30 @@ def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | No
     """
     with reporting(group.rank()):
         return _Connector(group, sending_device(group, device)).connect()
+
+
+def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
+    """Return the `sums` and `messages` of a `Machine` that is the default process group of `size`, or one process."""
+    if size == 1:
+        return lone_channel(), lone_channel()
+    group = dist.group.WORLD
+    with reporting(dist.get_rank()):
+        return _Connector(group, sending_device(group, device)).connect_within(range(size), LEADER_TIMEOUT)
+
+
+def lone_channel() -> Channel:
+    """Return a channel of this process alone. It needs no process group."""
+    return Channel(_Alone())
+
+
+class _Alone:
+    """The backend of a channel of one rank, which sends nothing."""
+
+    def rank(self) -> int:
+        return 0
+
+    def size(self) -> int:
+        return 1
 
 
 def find_machines(group: Any, device: torch.device) -> list[list[int]]:
@@ -76,14 +105,18 @@ class _Connector:
             return fastest(everyone, self._timeout), None
         machine, local_rank = layout.place(self._group.rank())
         local, rail = layout.machines[machine], None
-        if uses_nccl(self._group, self._device):
-            sums = self._nccl(local)
-        else:
-            sums = self._gloo("sums", local)
-        messages = self._gloo("messages", local)
+        sums, messages = self.connect_within(local, self._timeout)
         if local_rank < layout.rails:
             rail = fastest(self._gloo("rail", [ranks[local_rank] for ranks in layout.machines]), self._timeout)
         return everyone, Machine(layout, sums, messages, rail)
+
+    def connect_within(self, ranks: Sequence[int], messages_timeout: timedelta) -> tuple[Channel, Channel]:
+        """Return the `sums` and `messages` of the machine with these ranks."""
+        if uses_nccl(self._group, self._device):
+            sums = self._nccl(ranks)
+        else:
+            sums = self._gloo("sums", ranks)
+        return sums, self._gloo("messages", ranks, messages_timeout)
 
     def _place(self, purpose: str, ranks: Sequence[int]) -> tuple[Any, int, int]:
         """Return the store, rank and size for a new backend."""
@@ -91,14 +124,15 @@ class _Connector:
         store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
         return store, ranks.index(self._group.rank()), len(ranks)
 
-    def _gloo(self, purpose: str, ranks: Sequence[int]) -> Channel:
-        options: Any = self._timeout
+    def _gloo(self, purpose: str, ranks: Sequence[int], timeout: timedelta | None = None) -> Channel:
+        timeout = timeout or self._timeout
+        options: Any = timeout
         if "gloo" not in dist.get_backend_config(self._group):
             # Gloo would listen at the address of the host name, which often is a loopback address.
             with suppress(AddressError):
                 device = dist.ProcessGroupGloo.create_device(hostname=self._host())
                 options = dist.ProcessGroupGloo._Options()
-                options._devices, options._timeout = [device], self._timeout
+                options._devices, options._timeout = [device], timeout
         return Channel(dist.ProcessGroupGloo(*self._place(purpose, ranks), options), ranks=ranks)
 
     def _host(self) -> str:

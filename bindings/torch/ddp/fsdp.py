@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
+from kvstore.bindings.torch.ddp.job import refuse_sharding_under_launch
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.equalize import equalize
 from kvstore.bindings.torch.parameters import refused
@@ -62,7 +63,8 @@ def average_shards(
 
     Raises:
         ParameterError: nothing in `model` was sharded, or `process_group` mixes shards.
-        NotSupportedError: FSDP2 does not average with this backend and version of PyTorch.
+        NotSupportedError: FSDP2 does not average with this backend and version of PyTorch; or the process group is
+            only one machine of a `gradkv launch` job.
         ConfigError: the model has another all-reduce hook. Else as `codec_hook`.
     """
     sharded = parameter_groups(model)
@@ -71,6 +73,7 @@ def average_shards(
     if not all(isinstance(group._all_reduce_hook, _ShardHook | None) for group in sharded):
         raise ConfigError("this model has another all-reduce hook, and FSDP2 takes only one: remove that hook")
     policy = parse_policy(compression_params)
+    refuse_sharding_under_launch()
     for _, module in sharded.values():
         module.reshard()  # after a forward pass, a module may still show its unsharded parameters
     names = Names(model, exempt)

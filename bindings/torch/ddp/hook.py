@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import time
+import weakref
 from collections.abc import Mapping
 from concurrent import futures
 from functools import partial
@@ -14,6 +16,8 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
+from kvstore.bindings.torch.ddp.job import Job, find_job, has_other_workers, job_to_average_over
+from kvstore.bindings.torch.ddp.job_average import JobAverage, check_ddp
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.state import Saved
 from kvstore.bindings.torch.muon import MuonWatcher
@@ -21,8 +25,10 @@ from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
+from kvstore.errors import ConfigError, NotSupportedError
 from torch import Tensor, nn
 from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
 
 log = logging.getLogger("kvstore")
 
@@ -43,6 +49,10 @@ def codec_hook(
     The ranks of each machine sum their gradients uncompressed, and each encodes a share of the sum for the other
     machines. In a job on one machine, each rank compresses its own gradients.
 
+    Under `gradkv launch -- torchrun --standalone`, each machine has a process group of its own. The hook then averages
+    over all machines through the job's store, and gives them the first one's weights before the first forward pass.
+    Shard the data by `rank_in_job`.
+
     Results are bit-identical on all ranks. NaN and infinity propagate, as in plain DDP. Create one hook per model; the
     process group need not exist yet. `codec_hook(process_group, compression_params)` works too.
 
@@ -59,12 +69,14 @@ def codec_hook(
         MismatchError: (from `backward`) the ranks differ in these arguments, or in the states that they loaded.
         NonFiniteError: (from `backward`, on all ranks) with 'on_nonfinite': 'refuse', NaN or infinity in a gradient of
             one rank. DDP cannot continue after that.
+        NotSupportedError, CheckpointError: (from the first forward pass under `gradkv launch`) the job's machines may
+            change or it has periodic checkpoints; the machines have loaded different checkpoints.
     """
     if isinstance(process_group, Mapping | str) and not isinstance(compression_params, Mapping | str):
         compression_params, process_group = process_group, compression_params
-    if process_group is None and isinstance(model, nn.parallel.DistributedDataParallel):
+    if process_group is None and isinstance(model, DistributedDataParallel):
         process_group = model.process_group
-    hook = CodecHook(compression_params, process_group, Names(model, exempt))
+    hook = CodecHook(compression_params, process_group, Names(model, exempt), model)
     _warn_of_lightning_on_cpus()
     return hook
 
@@ -82,7 +94,10 @@ def _warn_of_lightning_on_cpus() -> None:
 class CodecHook:
     """What `codec_hook` returns: a communication hook for DDP, with the state that a resumed run needs."""
 
-    def __init__(self, compression_params: Compression, process_group: Any, names: Names) -> None:
+    def __init__(
+        self, compression_params: Compression, process_group: Any, names: Names, model: nn.Module | None = None
+    ) -> None:
+        """`model`: as for `codec_hook`."""
         self._policy = parse_policy(compression_params)
         if process_group is not None and not isinstance(process_group, dist.ProcessGroup):
             raise refused(
@@ -100,10 +115,22 @@ class CodecHook:
         self._muon_watcher: MuonWatcher | None = None
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
+        self._model = None if model is None else weakref.ref(model)
+        self._has_ddp = True
+        self._job_average: JobAverage | None = None
+        self._is_average_queued = False
+        self._framework_step = 0
+        self._framework_settings: dict[str, object] = {}
+        self._watcher = _ForwardWatcher(self) if has_other_workers() else None
+        """Under `gradkv launch`, until it is known whether the process group is the whole job."""
 
     def __call__(self, state: Any, bucket: Any) -> Any:
         """Begin the all-reduce of a bucket. As in PyTorch's own hooks, `state` may be the process group."""
         flat = bucket.buffer()
+        if self._watcher is not None:
+            self._check_unseen_wrapper(state)
+        if self._job_average is not None:
+            return self._defer_to_end_of_backward(bucket)
         if flat.is_sparse:
             name = self._names.name(*bucket.parameters())
             job: futures.Future[Any] = self._connected(state, flat).submit_rows(name, flat.detach())
@@ -153,7 +180,8 @@ class CodecHook:
             self._reducer.load_state_dict(state)
             return
         loaded = Saved.parse(state, self._policy.all_params()[0].type)
-        if self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size):
+        knows_rank = self._group is not None or (dist.is_initialized() and dist.get_world_size() == loaded.world_size)
+        if knows_rank and self._watcher is None:
             loaded.check_owner(dist.get_rank(self._group), dist.get_world_size(self._group))
         self._loaded = loaded
 
@@ -164,20 +192,101 @@ class CodecHook:
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self.load_state_dict(state)
 
+    def _expect(self, step: int, settings: Mapping[str, object]) -> None:
+        """For frameworks: the step at which training starts, and settings, that all machines of a job must share."""
+        self._framework_step = step
+        self._framework_settings |= settings
+
+    def _serve_without_ddp(self) -> None:
+        """For frameworks, in a process that is a machine of a job: they call `_average_over_job` after backward."""
+        self._has_ddp = False
+
+    def _before_forward(self, module: nn.Module) -> None:
+        """Join the job's other machines, if there are any, when the hook's model is about to train."""
+        model = None if self._model is None else self._model()
+        job = None
+        if isinstance(module, DistributedDataParallel):
+            is_registered = any(hook is self for hook, _ in module._comm_hooks)
+            if not is_registered and not (module._comm_hooks and any(part is model for part in module.modules())):
+                return
+            job = _job_around(module.process_group)
+            if job is not None:
+                check_ddp(module)
+        elif module is model and not self._has_ddp:
+            job = find_job()
+        else:
+            return
+        if job is not None:
+            self._start_in_job(job, module)
+        self._stop_watching()
+
+    def _check_unseen_wrapper(self, state: Any) -> None:
+        """DDP calls the hook, although `_before_forward` has not recognized its wrapper."""
+        if _job_around(self._group_for(state)) is not None:
+            raise ConfigError(
+                "under `gradkv launch`, codec_hook has to give all machines the same weights before the first forward "
+                "pass, but it did not find its model: pass codec_hook(model=ddp), and call ddp(...), not ddp.forward"
+            )
+        self._stop_watching()
+
+    def _stop_watching(self) -> None:
+        if self._watcher is not None:
+            self._watcher.stop()
+        self._watcher = None
+
+    def _start_in_job(self, job: Job, model: nn.Module) -> None:
+        names = Names(model) if self._names.is_numbered else self._names
+        average = JobAverage(job, model, self._policy, names)
+        rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
+        average.start(self._framework_step or rounds, self._framework_settings)
+        self._take(average.reducer, job.rank)
+        self._job_average = average
+
+    def _defer_to_end_of_backward(self, bucket: Any) -> Any:
+        """Return the bucket as it is. DDP writes it back to the gradients, which are averaged after that."""
+        if torch._C._current_graph_task_id() == -1:
+            raise NotSupportedError("under `gradkv launch`, codec_hook does not work with DDP's join(): remove it")
+        # In the first step of `static_graph`, DDP calls the hook after the last node, and no bucket may be the last.
+        if (bucket.is_last() or torch._C._current_autograd_node() is None) and not self._is_average_queued:
+            self._is_average_queued = True
+            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue(partial(queue, self._average_over_job))  # DDP queues its own callback between these two
+        unchanged: Any = Future()
+        unchanged.set_result(bucket.buffer())
+        return unchanged
+
+    def _average_over_job(self) -> None:
+        self._is_average_queued = False
+        if self._job_average is None:  # the script has called the model's parts, or its `forward`
+            model = None if self._model is None else self._model()
+            assert model is not None
+            self._before_forward(model)
+        assert self._job_average is not None
+        self._wait_seconds += self._job_average.average()
+        if self._muon_watcher is not None:
+            self._muon_watcher.backward_ended()
+
     def _connected(self, state: Any, flat: Tensor) -> Reducer:
         return self._reducer or self._start(state, flat.device)
 
     def _start(self, state: Any, device: torch.device) -> Reducer:
-        if self._group is None:
-            self._group = state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
+        self._group = self._group_for(state)
         channel, machine = connect(self._group, device)
         reducer = Reducer(self._policy, channel.rank, channel.size, machine, self._names.exempt)
         reducer.connect_by(lambda: channel)
+        self._take(reducer, channel.rank)
+        return reducer
+
+    def _group_for(self, state: Any) -> Any:
+        if self._group is not None:
+            return self._group
+        return state if isinstance(state, dist.ProcessGroup) else dist.group.WORLD
+
+    def _take(self, reducer: Reducer, rank: int) -> None:
         reducer.load_state_dict(self._loaded.as_dict())
         self._reducer, self._loaded = reducer, Saved(self._loaded.codec)
-        if channel.rank == 0:
+        if rank == 0:
             self._muon_watcher = MuonWatcher(self._compression_params)
-        return reducer
 
     def _finish_step(self, device: torch.device) -> None:
         """Called for the last bucket, when backward has computed all gradients."""
@@ -196,6 +305,34 @@ class CodecHook:
         self._wait_seconds += time.perf_counter() - start
         for job in jobs:
             job.result()
+
+
+class _ForwardWatcher:
+    """Shows a hook every module that is called with gradients enabled. DDP does not tell its hooks about the model."""
+
+    def __init__(self, hook: CodecHook) -> None:
+        reference = weakref.ref(hook)
+
+        @torch._disable_dynamo  # type: ignore[untyped-decorator]
+        def before_forward(module: nn.Module, _: Any) -> None:
+            if torch.is_grad_enabled() and (alive := reference()) is not None:
+                alive._before_forward(module)
+
+        handle = nn.modules.module.register_module_forward_pre_hook(before_forward)
+        self.stop = weakref.finalize(hook, handle.remove)
+
+
+def _job_around(group: Any) -> Job | None:
+    """Return the job over whose machines a hook on this group has to average. Every rank of the group calls it."""
+    if group.size() < dist.get_world_size():
+        if os.environ.get("LOCAL_WORLD_SIZE") == str(dist.get_world_size()):
+            raise NotSupportedError(
+                f"DDP spans {group.size()} of this machine's {dist.get_world_size()} processes, but under `gradkv "
+                "launch` codec_hook averages over whole machines: use DDP on all of them, or start all machines with "
+                "`torchrun --nnodes`"
+            )
+        return None
+    return job_to_average_over()
 
 
 def _torch_future(job: futures.Future[Any], buffer: Tensor) -> Any:

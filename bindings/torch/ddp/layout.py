@@ -10,9 +10,11 @@ class Layout(NamedTuple):
     """The ranks of each machine. The k-th ranks of all machines form the k-th *rail*, which encodes its share.
 
     There are as many rails as the smallest machine has ranks. In a *flat* layout each rank counts as a machine.
+    With `leaders_only`, only the first rank of each machine can reach the others, so there is one rail.
     """
 
     machines: tuple[tuple[int, ...], ...]
+    leaders_only: bool = False
 
     @classmethod
     def flat(cls, world_size: int) -> Layout:
@@ -33,7 +35,7 @@ class Layout(NamedTuple):
 
     @property
     def rails(self) -> int:
-        return min(map(len, self.machines))
+        return 1 if self.leaders_only else min(map(len, self.machines))
 
     @property
     def weight(self) -> float:

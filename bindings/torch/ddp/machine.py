@@ -49,6 +49,9 @@ class Machine:
 
         The sum is in rank order, so its bits do not depend on the bucket, as those of a ring would.
         """
+        if self._sums.size == 1:  # nothing has to leave the device
+            flat.mul_(self.layout.weight)
+            return
         ranks = range(self._sums.size)
         for slab in segments(pieces, 1, batch.SLAB):
             shares = [[flat[p.start : p.start + p.n] for p in slab if p.rail == rank] for rank in ranks]

@@ -68,8 +68,12 @@ class Reducer:
         world_size: int,
         machine: Machine | None = None,
         exempt: Collection[str] = (),
+        remedy: str = "",
     ) -> None:
-        """Without a `machine` the layout is flat. Raises ParameterError if the codec does not suit this many ranks."""
+        """Without a `machine` the layout is flat. `remedy` is added to the warning about identical batches.
+
+        Raises ParameterError if the codec does not suit this many ranks.
+        """
         assert policy.default is not None
         policy.check_workers(world_size)
         self._policy = policy
@@ -88,7 +92,7 @@ class Reducer:
         self._channel: BaseChannel | None = None
         self._streams: dict[torch.device, Any] = {}
         self._batches = Batches()
-        self._fingerprints = FingerprintExchange(world_size)
+        self._fingerprints = FingerprintExchange(world_size, remedy)
         self._segment = 0
         self._share_bytes = 0
         self._wait_seconds = 0.0

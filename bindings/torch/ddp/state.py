@@ -156,7 +156,8 @@ class Saved(msgspec.Struct):
     def restore(self, rank: int, layout: Layout) -> tuple[dict[str, Entry], Memory]:
         """Return the plan's entries and the memory for this rank. Raises as `check_owner`."""
         self.check_owner(rank, layout.world_size)
-        same = layout == self.layout
+        cuts = [cut for found in self.parameters.values() for cut in found.cuts]
+        same = layout.machines == self.layout.machines and all(cut.rail < layout.rails for cut in cuts)
         entries = {
             name: Entry(tuple(found.shape), found.round, [*found.cuts] if same else [])
             for name, found in self.parameters.items()
