@@ -10,7 +10,8 @@ A round is complete when it awaits no worker (`Quorum.awaited`):
     has missed the round deadline, which makes it *late*    no, until it enters again (`drop_late`)
     is gone or late, if too few workers would be left       yes
 
-A checkpoint also completes a round that lacks only workers that are out of the rounds (`excuse_absent`).
+A checkpoint also completes a round that lacks only workers that are out of the rounds (`excuse_absent`). In a job
+without `min_workers`, pulls of that round still fail.
 
 A complete round is then applied or aborted (`Attendance.verdict`):
 
@@ -230,7 +231,8 @@ class Attendance:
             return Verdict(self.error)
         if self.screen is not None and self.screen.error is not None:
             return Verdict(self.screen.error)
-        if self.missing_gradients and not tolerates_loss:
+        # In other jobs, workers are absent only from a round that a checkpoint completes with the gradients at hand.
+        if self.missing_gradients and not (tolerates_loss or self.absent):
             text = (
                 f"round {number} of key {key!r} is aborted on all ranks: it has the gradients of {self.gradients} "
                 f"workers instead of {len(self.ranks)}, because the sum within a machine was interrupted"

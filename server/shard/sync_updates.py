@@ -20,6 +20,11 @@ from kvstore.shared_types import Role
 class SyncUpdates(Updates):
     """The value is the sum of the last round, or what the optimizer makes of the old value and that sum."""
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._saved_only: dict[int, tuple[int, KVStoreError]] = {}
+        """By chunk, the first round that was completed only for a checkpoint, and the error that its pulls get."""
+
     def owner(self, rank: int) -> int:
         return JOINT
 
@@ -78,6 +83,10 @@ class SyncUpdates(Updates):
         return None
 
     def can_answer(self, chunk: StoredChunk, rank: int, number: int) -> bool:
+        if chunk.index in self._saved_only:
+            first, cause = self._saved_only[chunk.index]
+            if number >= first:
+                raise cause.fresh()
         if chunk.done[JOINT] >= number:
             return True
         error = self.why_never(chunk)
@@ -96,6 +105,7 @@ class SyncUpdates(Updates):
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
         chunk.done = Counter({JOINT: number})
+        self._saved_only.pop(chunk.index, None)
 
     def declare(self, rank: int, number: int, enters: bool) -> int:
         return max(number, self.stored.latest_round)
@@ -114,11 +124,19 @@ class SyncUpdates(Updates):
         return None
 
     def apply_complete_rounds(self, excuse_absent: bool = False) -> None:
+        if excuse_absent:
+            self._keep_failing()
         for chunk in self.stored.chunks.values():
             if excuse_absent:
                 for open_round in chunk.open.values():
                     self._quorum.excuse_absent(open_round)
             self._advance(chunk, JOINT)
+
+    def _keep_failing(self) -> None:
+        """Let a worker that pulls after the checkpoint get the error of those that pulled before, not a partial sum."""
+        for chunk in self.stored.chunks.values():
+            if chunk.index not in self._saved_only and (error := self.why_never(chunk)) is not None:
+                self._saved_only[chunk.index] = chunk.done[JOINT] + 1, error
 
 
 def _divided(total: Array, count: int | Array) -> Array:

@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 
 import kvstore
+from kvstore.checkpoint.format import read_checkpoint
 from kvstore.checkpoint.registry import Entry
-from kvstore.errors import CheckpointError, OperationTimeoutError
+from kvstore.errors import CheckpointError, OperationTimeoutError, PeerLeftError, PeerLostError
+from kvstore.values.machine_sum import MachineSum
 
 
 def train(kv, codec="2bit"):
@@ -76,3 +78,28 @@ def test_a_call_that_the_other_ranks_do_not_make_says_so(make_job, tmp_path, cal
     with pytest.raises(OperationTimeoutError, match="Every rank must call save and load"):
         getattr(job.stores[0], call)(tmp_path / "saved")
     assert not files_in(tmp_path)
+
+
+@pytest.mark.parametrize(("lost", "kind"), [(True, PeerLostError), (False, PeerLeftError)])
+@pytest.mark.parametrize("slow_push", [np.ones(100, np.float32), MachineSum(np.ones(100, np.float32), 0)])
+def test_a_round_that_only_a_save_completes_still_fails_on_a_slower_worker(make_job, tmp_path, lost, kind, slow_push):
+    job = make_job(3, 1, chunk_elements=64)
+    first, slow, gone = job.stores
+    ones = np.ones(100, np.float32)
+
+    def begin(kv):
+        kv.init(["w", "complete"], [np.zeros_like(ones), np.zeros_like(ones)])
+        kv.pushpull(["w", "complete"], [ones, ones])
+
+    job.parallel(begin)
+    slow.push_async("w", slow_push).wait()
+    gone._leave(failed=lost)
+    with pytest.raises(kind, match=r"worker 2 .* round 2 cannot complete") as early:
+        first.pushpull("w", ones)
+    first.save(tmp_path / "saved")
+    saved = read_checkpoint(tmp_path / "saved").arrays["w"]["value"]
+    assert set(saved) == ({1} if isinstance(slow_push, MachineSum) else {2})
+    with pytest.raises(kind, match=r"worker 2 .* round 2 cannot complete") as late:
+        slow.pull("w")
+    assert late.value.rank == early.value.rank == 2
+    assert set(slow.pull("complete")) == {3}
