@@ -201,7 +201,9 @@ ENVIRONMENT = {name: _NAMED.get(name, f"KVSTORE_{name.upper()}") for name in Con
 """The variable of each setting."""
 OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVSTORE_SNAPSHOT_EVERY"}
 """Aliases, which count where the variable in `ENVIRONMENT` is not set."""
-OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN")
+STATE_DIR = "KVSTORE_STATE_DIR"
+"""Names a directory of one machine, so no launcher passes it on to another."""
+OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN", STATE_DIR)
 """Variables that are no settings of a job."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
 REQUIRED = ("root_uri", "root_port", "num_workers", "num_servers")

@@ -47,6 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
         stack = ExitStack()
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
+        os.environ["KVSTORE_STATE_DIR"] = str(Path(folder) / "state")  # no test writes into the user's home
         os.environ[PRELOADED] = json.dumps(stack.enter_context(python(Path(folder))))
     if getattr(config.option, "hypothesis_seed", "") is None:
         from hypothesis import settings

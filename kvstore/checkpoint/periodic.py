@@ -5,7 +5,7 @@ workers hold the model, one of them writes it as if it were one more server. The
 a checkpoint exists as soon as its last part does. The hex digits are a hash of the job's id.
 
 Per-worker state, such as residuals, lies beside the parts as DIR/round-400.3f2a9c1e.worker-0. A job can resume
-without these files, which dead workers and those on other machines do not write.
+without these files, which dead workers do not write. Workers on other machines keep theirs there (`local_disk`).
 
 A *run* is a job together with the jobs that resumed from it. Every part names its run by the hash of the first job.
 """
@@ -47,6 +47,26 @@ _REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # in this layout, register
 CHUNKS, _RUN = "chunks", "run"  # in the `extra` of a part
 
 
+class WorkerFile(NamedTuple):
+    """Names one worker's file of a checkpoint."""
+
+    folder: Path
+    round: int
+    job: str
+    rank: int
+
+    @property
+    def path(self) -> Path:
+        return self.folder / f"round-{self.round}.{self.job}.worker-{self.rank}"
+
+    def read(self) -> Checkpoint:
+        """Raises CheckpointError if it is missing or damaged."""
+        return _with_registered(read_checkpoint(self.path))
+
+    def __str__(self) -> str:
+        return f"rank {self.rank}'s checkpoint of round {self.round}"
+
+
 class PeriodicCheckpoint(NamedTuple):
     """Names the files of one checkpoint. `job` is the job's `short_name`."""
 
@@ -59,12 +79,11 @@ class PeriodicCheckpoint(NamedTuple):
         return self.folder / f"round-{self.round}.{self.job}.server-{number}-of-{self.parts}"
 
     def worker_file(self, rank: int) -> Path:
-        return self.folder / f"round-{self.round}.{self.job}.worker-{rank}"
+        return WorkerFile(self.folder, self.round, self.job, rank).path
 
     def ranks(self) -> set[int]:
         """Return the workers whose files are there."""
-        files = self.folder.glob(f"round-{self.round}.{self.job}.*")
-        return {int(name[3]) for path in files if (name := _OWN.fullmatch(path.name))}
+        return {file.rank for file in worker_files_in(self.folder) if (file.round, file.job) == (self.round, self.job)}
 
     def read(self) -> Checkpoint:
         """Return the servers' state and the replicated registered state."""
@@ -76,7 +95,7 @@ class PeriodicCheckpoint(NamedTuple):
 
     def read_worker(self, rank: int) -> Checkpoint:
         """Return a worker's own state. Raises CheckpointError if its file is missing or damaged."""
-        return _with_registered(read_checkpoint(self.worker_file(rank)))
+        return WorkerFile(self.folder, self.round, self.job, rank).read()
 
     def __str__(self) -> str:
         return f"the checkpoint of round {self.round} in {self.folder}"
@@ -144,6 +163,15 @@ def parts_in(folder: Path) -> dict[PeriodicCheckpoint, set[int]]:
         if name := _PART.fullmatch(path.name):
             found[PeriodicCheckpoint(folder, int(name[1]), name[2], int(name[4]))].add(int(name[3]))
     return dict(found)
+
+
+def worker_files_in(folder: Path) -> list[WorkerFile]:
+    """Return the workers' files in a folder; none if it cannot be read."""
+    try:
+        names = [name for path in folder.iterdir() if (name := _OWN.fullmatch(path.name))]
+    except OSError:
+        return []
+    return [WorkerFile(folder, int(name[1]), name[2], int(name[3])) for name in names]
 
 
 def complete(found: Mapping[PeriodicCheckpoint, set[int]]) -> list[PeriodicCheckpoint]:
@@ -298,13 +326,8 @@ def _with_registered(checkpoint: Checkpoint) -> Checkpoint:
 
 def latest_worker_state(folder: Path, job: str, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
     """Return the name and content of the latest readable file that one of these workers wrote in a running job."""
-    try:
-        names = [name for path in folder.iterdir() if (name := _OWN.fullmatch(path.name))]
-    except OSError:
-        return None
-    for name in sorted(names, key=lambda name: -int(name[1])):
-        if name[2] == job and int(name[3]) in ranks:
+    for file in sorted(worker_files_in(folder), key=lambda file: -file.round):
+        if file.job == job and file.rank in ranks:
             with suppress(CheckpointError):  # it may have been pruned just now
-                state = _with_registered(read_checkpoint(folder / name[0]))
-                return f"rank {name[3]}'s checkpoint of round {name[1]}", state
+                return str(file), file.read()
     return None

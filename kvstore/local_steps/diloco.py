@@ -269,6 +269,11 @@ class LocalSteps:
         With `balance`, `steps` first advances to a multiple of `sync_every`. Result and errors are as in `step`.
         """
         check_owner(self.kvstore, self._token)
+        arrays = self._finish(arrays)
+        self._periodic.after_finish()
+        return arrays
+
+    def _finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         weights = self._validate(arrays)
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)

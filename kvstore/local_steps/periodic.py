@@ -29,14 +29,21 @@ class PeriodicSteps:
         self.checkpoints.take_over()
         # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
         self._rounds_ahead = 1 if delay else 0
-        self._has_copy = False
-        """Spares most steps a call of the store."""
+        self._has_copy = self._has_finished = False
+        """They spare most steps a call of the store."""
 
     def before_step(self) -> None:
         """Write the last copy as soon as it is complete."""
+        if self._has_finished:
+            self._has_finished = False
+            self.checkpoints.note_finished(False)
         if self._has_copy and not self._fragments.first.awaits_tables:
             self._has_copy = False
             self.checkpoints.write()
+
+    def after_finish(self) -> None:
+        self._has_finished = True
+        self.checkpoints.note_finished(True)
 
     def complete(self) -> None:
         """Complete the last copy and write it. Call it before a push, which changes the servers' state.

@@ -10,11 +10,12 @@ from pathlib import Path
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
-from kvstore.checkpoint.periodic import latest_worker_state, resumed, short_name
+from kvstore.checkpoint.periodic import resumed
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.checkpoint.load import Loader
+from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.save import Saver
@@ -24,7 +25,6 @@ from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import (
-    CheckpointError,
     ConfigError,
     NotSupportedError,
     OperationTimeoutError,
@@ -60,16 +60,20 @@ class DistCheckpoints(Checkpoints):
         self.resumption: Resumption | None = None
         replacement = self._member.incarnation > 0
         self.elastic, self.lacks_own_checkpoint = bool(config.max_workers), replacement
+        self._own_files = OwnFiles(config, self._member)
         if config.resume:
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
             if not replacement:
-                self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint))
+                own_file = self._own_files.match_resumed(self._group)
+                self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint), own_file)
                 self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)
                 self.lacks_own_checkpoint = self.elastic and self.resumes_without_file
         if replacement:
             self.user_state = settings.status(server_address(0)).user_state
-        self._writer = PeriodicWriter(self._worker(), config, state_machine, self.round_offset, self.periodic and sync)
+        self._writer = PeriodicWriter(
+            self._worker(), config, state_machine, self._own_files, self.round_offset, self.periodic and sync
+        )
         if self._writer.enabled:
             self.steps = DistStepCheckpoints(self._worker(), self._writer, lambda: self.user_state, locked)
 
@@ -102,14 +106,7 @@ class DistCheckpoints(Checkpoints):
             return Saver(self._worker()).save_servers(path)
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
-        folder, job = Path(self._config.snapshot_dir), short_name(self._member.job)
-        found = latest_worker_state(folder, job, ranks) if self._writer.enabled else None
-        if found is None and self.elastic and self._config.resume:
-            source = source_of(resumed(self._config.resume)[0])
-            for rank in sorted(source.ranks().intersection(ranks)):
-                with contextlib.suppress(CheckpointError):
-                    return f"rank {rank}'s checkpoint of round {self.round_offset}", source.read_worker(rank)
-        return found
+        return self._own_files.latest(ranks)
 
     def before_push(self, pushed: Sequence[DistKey]) -> None:
         if self.resumption is not None:

@@ -22,9 +22,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.checkpoint.format import Checkpoint, write_checkpoint
+from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.periodic import (
-    PAUSE_BUDGET,
     HeldChunk,
     PeriodicCheckpoint,
     jobs_resumed,
@@ -33,6 +32,7 @@ from kvstore.checkpoint.periodic import (
 )
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
+from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
@@ -78,7 +78,13 @@ class PeriodicWriter:
     """One worker's part in periodic checkpoints."""
 
     def __init__(
-        self, worker: WorkerState, config: Config, state_machine: WorkerStateMachine, round_offset: int, enabled: bool
+        self,
+        worker: WorkerState,
+        config: Config,
+        state_machine: WorkerStateMachine,
+        own_files: OwnFiles,
+        round_offset: int,
+        enabled: bool,
     ) -> None:
         """`round_offset`: the rounds of the training before this job."""
         self.enabled = enabled
@@ -86,6 +92,7 @@ class PeriodicWriter:
         """Whether `before_push` finds the moment of a checkpoint."""
         self._worker, self._calls, self._rank = worker, worker.calls, worker.rank
         self._state_machine = state_machine
+        self.own_files = own_files
         self._folder = Path(config.snapshot_dir)
         self._num_servers = config.num_servers
         self._earlier_jobs = jobs_resumed(config.resume)
@@ -215,8 +222,6 @@ class PeriodicWriter:
         keys, number, model, user_state = self._worker.keys, copy.number, copy.model, copy.user_state
         if copy.leads:
             self._tell_servers(number, [key for key in keys.values() if key.round], user_state, bool(model))
-        if not self._folder.is_dir():  # as on another machine
-            return
         for key in keys.values():
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # as its next push does
@@ -231,7 +236,7 @@ class PeriodicWriter:
 
         def write() -> None:
             if has_own_file:
-                write_checkpoint(checkpoint.worker_file(self._rank), Checkpoint(arrays), PAUSE_BUDGET)
+                self.own_files.write(checkpoint, Checkpoint(arrays))
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)

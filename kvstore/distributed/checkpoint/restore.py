@@ -11,6 +11,7 @@ from typing import Any
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import Source
+from kvstore.checkpoint.periodic import WorkerFile
 from kvstore.checkpoint.state import Extent, check_states, filled_encoder
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.distributed.checkpoint.server_state import KeyState, write_states
@@ -35,10 +36,10 @@ class Restorer:
         """Why that file could not be read, until `warn_of_own_file` has logged it."""
         self._worker = worker
 
-    def read_own(self, required: bool) -> None:
-        """Read this rank's file. Unless it is `required`, an error is left to `warn_of_own_file`."""
+    def read_own(self, required: bool, file: WorkerFile | None = None) -> None:
+        """Read this rank's file, or else `file`. Unless it is `required`, an error is left to `warn_of_own_file`."""
         try:
-            self.own = self.source.read_worker(self._worker.rank)
+            self.own = self.source.read_worker(self._worker.rank) if file is None else file.read()
         except CheckpointError as error:
             if required:
                 raise

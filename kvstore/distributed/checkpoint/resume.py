@@ -20,6 +20,7 @@ import numpy as np
 
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.layouts import SavedFile, Source, read_for_resume
+from kvstore.checkpoint.periodic import WorkerFile
 from kvstore.checkpoint.state import make_dense, own_optimizers, share_of
 from kvstore.distributed.checkpoint.restore import Restorer
 from kvstore.distributed.checkpoint.server_state import KeyState
@@ -47,12 +48,12 @@ class _Table:
 class Resumption:
     """Holds the parts of the checkpoint that the job has not restored yet."""
 
-    def __init__(self, worker: WorkerState, source: Source) -> None:
-        """Read the checkpoint. Raises CheckpointError."""
+    def __init__(self, worker: WorkerState, source: Source, own_file: WorkerFile | None = None) -> None:
+        """Read the checkpoint, in which `own_file` replaces this rank's file. Raises CheckpointError."""
         self.restorer = Restorer(worker, source)
         self._name, self._settings, self._registry = str(source), worker.settings, worker.registry
         self._saved = read_for_resume(source) if worker.rank == 0 else Checkpoint()
-        self.restorer.read_own(required=False)
+        self.restorer.read_own(required=False, file=own_file)
         self._registry.unclaimed = self._saved.registered | self.restorer.own.registered
         self._saved.registered, self.restorer.own.registered = {}, {}  # each state is freed once it is claimed
         if isinstance(source, SavedFile) and not (self.restorer.own.save or self.restorer.own_file_problem):

@@ -5,10 +5,13 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 
+from kvstore.checkpoint.local_disk import LocalDisk
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.distributed.checkpoint.periodic import Copy, PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
+from kvstore.runtime.thread import AtExit
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
@@ -33,10 +36,12 @@ class DistStepCheckpoints(StepCheckpoints):
         self._last_round = -1
         """The store's round at the last call of `announce`."""
         self._has_warned = False
+        self._at_exit: AtExit | None = None
 
     def take_over(self) -> None:
         self._writer.follows_pushes = False
         self.discard()
+        self.note_finished(False)
 
     def release(self) -> None:
         self._writer.follows_pushes = True
@@ -84,6 +89,11 @@ class DistStepCheckpoints(StepCheckpoints):
         elif self._copy is not None:
             self._copy.own = None
 
+    def note_finished(self, finished: bool) -> None:
+        if self._at_exit is not None:
+            self._at_exit.cancel()
+        self._at_exit = AtExit(partial(_remove_unless_failed, self._writer.own_files.local_disk)) if finished else None
+
     def _round(self) -> int:
         return max(self._worker.rounds().values())
 
@@ -95,3 +105,8 @@ class DistStepCheckpoints(StepCheckpoints):
                 "no checkpoints are written while kv.round does not advance: the trained arrays have completed fewer "
                 "rounds than keys that are no longer pushed"
             )
+
+
+def _remove_unless_failed(local_disk: LocalDisk, failed: bool) -> None:
+    if not failed:
+        local_disk.remove()

@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, read_parts, resume_text, resumed
 from kvstore.checkpoint.registry import Entry, Registry
+from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.errors import KVStoreError
@@ -49,7 +50,8 @@ def gradient(rank: int, step: int) -> Any:
 def writer_of(cluster: Any, worker: Any, calls: Any, registry: Any = None, machine: Any = None) -> PeriodicWriter:
     ranks, no_settings = tuple(range(len(cluster.workers))), None
     state = WorkerState(calls, no_settings, worker.keys, registry or Registry(), worker.rank, len(ranks), ranks)
-    return PeriodicWriter(state, cluster.config, machine or cluster.simulator.machine(worker.name), 0, enabled=True)
+    machine = machine or cluster.simulator.machine(worker.name)
+    return PeriodicWriter(state, cluster.config, machine, OwnFiles(cluster.config, machine.member), 0, enabled=True)
 
 
 def train(worker: Any, snapshots: PeriodicWriter, chance: random.Random) -> Iterator[Any]:

@@ -1,0 +1,132 @@
+"""`OwnFiles`: chooses between the checkpoint directory and the local disk, for one worker's periodic checkpoints."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from kvstore.checkpoint.format import Checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.layouts import source_of
+from kvstore.checkpoint.local_disk import LocalDisk, match_files
+from kvstore.checkpoint.periodic import (
+    KEPT,
+    PAUSE_BUDGET,
+    PeriodicCheckpoint,
+    WorkerFile,
+    jobs_resumed,
+    latest_worker_state,
+    parts_in,
+    resumed,
+    short_name,
+    worker_files_in,
+)
+from kvstore.config import Config
+from kvstore.errors import CheckpointError
+from kvstore.group.group import Group
+from kvstore.runtime.member import Member
+
+log = logging.getLogger("kvstore")
+
+INCARNATION = "incarnation"
+"""In the `extra` of a worker's file: that of its writer."""
+
+
+class OwnFiles:
+    """Writes this worker's files, and finds those that it resumes from."""
+
+    def __init__(self, config: Config, member: Member) -> None:
+        self._config, self._member = config, member
+        self._rank, self._job = member.rank or 0, short_name(member.job)
+        self._folder = Path(config.snapshot_dir)
+        self._resumed = resumed(config.resume)[0] if config.resume else None
+        self.local_disk = LocalDisk(config.snapshot_dir, self._job, jobs_resumed(config.resume), self._resumed)
+        self._unconfirmed: list[Path] = []
+        """The files that this worker has written to the directory without seeing any of the servers' there."""
+        self._is_local = False
+
+    def write(self, checkpoint: PeriodicCheckpoint, content: Checkpoint) -> None:
+        """Raises CheckpointError if the checkpoint directory is shared, but cannot be written."""
+        content.extra[INCARNATION] = self._member.incarnation
+        if self._is_confirmed_as_shared():
+            self._unconfirmed, self._is_local = [], False
+            write_checkpoint(checkpoint.worker_file(self._rank), content, PAUSE_BUDGET)
+            return
+        if self._config.gateway and not self._is_local and len(self._unconfirmed) < KEPT:
+            # The servers may still be writing their first files. A directory of the same name proves nothing.
+            with suppress(CheckpointError):
+                write_checkpoint(checkpoint.worker_file(self._rank), content, PAUSE_BUDGET)
+                self._unconfirmed.append(checkpoint.worker_file(self._rank))
+                return
+        strays, self._unconfirmed, self._is_local = self._unconfirmed, [], True
+        self.local_disk.write(checkpoint.round, self._rank, content, strays)
+
+    def match_resumed(self, group: Group) -> WorkerFile | None:
+        """Return the file to resume from, if this worker has any. All workers that begin a resumed job call it."""
+        if self._resumed is None or not self._resumed.parts:  # the files of `save` are the user's to distribute
+            return None
+        visible = self.local_disk.resumed_files()
+        is_shared = all(_exists(self._resumed.part(number)) for number in range(self._resumed.parts))
+        for file in worker_files_in(self._resumed.folder):
+            # In a shared directory, another rank's file belongs to another machine.
+            is_candidate = file.rank == self._rank or not is_shared
+            if is_candidate and (file.round, file.job) == (self._resumed.round, self._resumed.job):
+                visible[file.rank] = file
+        matched = match_files(group.all_gather(sorted(visible), "the workers' checkpoint files", list[int]))
+        if self._rank not in matched:
+            return None
+        if matched[self._rank] != self._rank:
+            log.warning(
+                "rank %d loads the state that this machine has saved as rank %d", self._rank, matched[self._rank]
+            )
+        return visible[matched[self._rank]]
+
+    def latest(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        """See `Checkpoints.latest_worker_state`."""
+        found = latest_worker_state(self._folder, self._job, ranks) if self._config.snapshot_dir else None
+        return found or self._latest_on_local_disk(ranks) or self._resumed_in_elastic_job(ranks)
+
+    def _latest_on_local_disk(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        files = self.local_disk.files()
+        files.sort(key=lambda file: (file.job == self._job, file.round, file.rank == self._rank), reverse=True)
+        for file in files:
+            if file.rank in ranks or (self._rank in ranks and self._is_inherited(file)):
+                with suppress(CheckpointError):  # it may have been removed just now
+                    return str(file), file.read()
+        return None
+
+    def _is_inherited(self, file: WorkerFile) -> bool:
+        """Whether this joiner takes the place of a worker of this machine that had another rank, and has gone."""
+        if not self._member.incarnation:
+            return False  # it has had its share in `match_resumed`
+        if file.job != self._job:
+            return True
+        slot = self._member.roster.worker(file.rank)
+        with suppress(CheckpointError):  # a worker on another machine may have taken that rank since
+            return slot.gone is not None or slot.incarnation != read_header(file.path).extra.get(INCARNATION)
+        return False
+
+    def _resumed_in_elastic_job(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
+        if self._resumed is None or not self._config.max_workers:
+            return None
+        source = source_of(self._resumed)
+        for rank in sorted(source.ranks().intersection(ranks)):
+            with suppress(CheckpointError):
+                return f"rank {rank}'s checkpoint of round {self._resumed.round}", source.read_worker(rank)
+        return None
+
+    def _is_confirmed_as_shared(self) -> bool:
+        """A worker of `gradkv join` may have a directory of the same name on its own disk."""
+        try:
+            if not self._config.gateway:
+                return self._folder.is_dir()
+            return any(checkpoint.job == self._job for checkpoint in parts_in(self._folder))
+        except OSError:
+            return False
+
+
+def _exists(path: Path) -> bool:
+    with suppress(OSError):
+        return path.exists()
+    return False
