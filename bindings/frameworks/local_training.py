@@ -21,12 +21,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
 from kvstore import joined, store_name
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.torch.checkpoint.gather import gather_states
+from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, VERSION
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
@@ -209,19 +212,33 @@ class LocalTraining(LifeCycle):
             self.local.schedules.adopt(first.scheduler_positions)
 
     def save_dict(self, collective: bool) -> dict[str, Any] | None:
+        """A replica that is a process group of its own saves only its own part, and waits for no other."""
         if collective and self.local in self._open:
-            return self.local.checkpoint_dict(*self._training.replica_state())
-        if dist.get_rank() == 0:
+            if self.local.group_spans_replicas:
+                return self.local.checkpoint_dict(*self._training.replica_state())
+            with tempfile.TemporaryDirectory(prefix="framework_checkpoint.") as folder:
+                self.save(Path(folder))
+                own = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
+            parts = gather_states(own, self._training.device)
+            return {"version": VERSION, "files": {name: data for part in parts for name, data in part.items()}}
+        if not dist.is_initialized() or dist.get_rank() == 0:
             reason = "another training run has begun" if collective else "the ranks do not save it at the same step"
             log.warning("this checkpoint lacks the outer optimizer and the other replicas, because %s", reason)
         return None
 
-    def restore_dict(self, state: Mapping[str, Any] | None) -> None:
-        if state is None:
-            self._restart("the checkpoint", 0)
-        else:
-            self.local.load_checkpoint_dict(state, *self._training.replica_state())
+    def restore_dict(self, state: Mapping[str, Any] | None, steps: int = 0) -> None:
+        """As `restore`: a replica that is a process group of its own may have no state, or that of another step."""
+        has_state, strict = state is not None, self.local.group_spans_replicas
+        if not self.local.group_spans_replicas:
+            state = state or {"version": VERSION, "files": {}}
+            # Where machines share a directory, the first replica may have found the file of another.
+            has_state = PATTERN.replace("*", "outer.0") in state.get("files", ())
+            has_state, steps = self.local.first_replica_value([has_state, steps], "the checkpoint") or (False, steps)
+        if state is not None and has_state:
+            self.local.load_checkpoint_dict(state, *self._training.replica_state(), strict=strict)
             self.unfinished = True
+        else:
+            self._restart("the checkpoint", steps)
 
     def _restart(self, source: str, steps: int) -> None:
         log.warning(

@@ -40,6 +40,12 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         """Begin a training run; see `LifeCycle.start`."""
         return self._cycle.start(training)
 
+    def _trains_alone(self, trainer: Any) -> bool:
+        return bool(trainer.world_size == 1)
+
+    def _step(self) -> None:
+        self._cycle.step()
+
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
         """Called after each batch and its `LifeCycle.step`, if any, and before the metrics are logged."""
 
@@ -68,14 +74,15 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 "a Trainer takes one CompressionCallback or one LocalStepsCallback: keep only one. LocalStepsCallback "
                 "already compresses what it sends"
             )
-        if trainer.world_size == 1:
+        if self._trains_alone(trainer):
             if (workers := os.environ.get("DMLC_NUM_WORKER", "1")) != "1":
                 raise ConfigError(
                     f"this process is one of {workers} workers, but its Trainer has no other ranks, so each would "
                     f"train alone: start it with python or torchrun instead of gradkv launch, and {USE_DDP}"
                 )
             return
-        if not is_instance(strategy, "DDPStrategy") or is_instance(strategy, "DeepSpeedStrategy", "XLAStrategy"):
+        is_plain = is_instance(strategy, "DDPStrategy", "SingleDeviceStrategy")
+        if not is_plain or is_instance(strategy, "DeepSpeedStrategy", "XLAStrategy", "SingleDeviceXLAStrategy"):
             raise NotSupportedError(
                 f"{name} does not support {type(strategy).__name__}: {USE_DDP}. For a model that must be sharded, use "
                 f"FSDP2 in a loop of your own, with kvstore.bindings.torch.average_shards or LocalSteps"
@@ -115,10 +122,10 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             return
         # In manual optimization global_step advances once for each optimizer, and not at all for unwrapped ones.
         stepped = trainer.global_step != self._global_step or not pl_module.automatic_optimization
-        self._global_step = trainer.global_step
         if stepped:
-            self._cycle.step()
+            self._step()
         self._after_batch(trainer, batch_idx)
+        self._global_step = trainer.global_step
         if stepped and internals.logs_now(trainer):
             self._log(trainer)
 
@@ -164,7 +171,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         if name is None:
             return
         self._frozen = []
-        if trainer.strategy.model.process_group.size() > 1:
+        if trainer.world_size > 1 and trainer.strategy.model.process_group.size() > 1:
             log.warning(
                 "parameter %r was frozen when Lightning wrapped the model, so DDP does not average its gradient: "
                 "unfreeze it before a new call of fit(), or freeze it only in on_train_start and use "

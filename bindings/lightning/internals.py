@@ -9,6 +9,11 @@
 | `_slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
 | `epoch_loop._broadcast_sigterm_tensor` | wrapped | it broadcasts before every batch, and has no switch |
+| `fit_loop.run` | wrapped | no hook runs if a checkpoint leaves nothing to train |
+| the loops' progress and restart flags | set | the step and the epoch have no setter |
+| `_data_connector._prepare_dataloader` | wrapped | `use_distributed_sampler=False` would affect validation too |
+| `fit_loop._data_fetcher` | replaced | it reads ahead, or ends an epoch after a fixed number of batches |
+| `epoch_loop._num_ready_batches_reached` | wrapped | it also ends an epoch after that number |
 """
 
 from __future__ import annotations
@@ -21,9 +26,16 @@ from kvstore.bindings.frameworks.patches import Patches, require
 from kvstore.bindings.lightning.packages import is_instance
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
+_OF_DDP = ("_ddp_comm_hook", "_layer_sync")
 _OF_TRAINER = (
-    "strategy._ddp_comm_hook",
-    "strategy._layer_sync",
+    "_data_connector._prepare_dataloader",
+    "fit_loop._data_fetcher",
+    "fit_loop.on_iteration_done",
+    "fit_loop.epoch_progress",
+    "fit_loop.epoch_loop._num_ready_batches_reached",
+    "fit_loop.epoch_loop.batch_progress",
+    "fit_loop.epoch_loop.automatic_optimization.optim_progress",
+    "fit_loop.epoch_loop.manual_optimization.optim_step_progress",
     "_logger_connector.should_update_logs",
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._broadcast_sigterm_tensor",
@@ -36,19 +48,25 @@ _in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 
 
 def check(trainer: Any) -> None:
-    """Raise NotSupportedError if this version of Lightning lacks one of the members. The strategy has to be DDP."""
+    """Raise NotSupportedError if this version of Lightning lacks one of the members."""
     package = type(trainer.fit_loop).__module__.partition(".")[0]
     require(package, trainer, *_OF_TRAINER)
+    if _is_ddp(trainer):
+        require(package, trainer, *(f"strategy.{member}" for member in _OF_DDP))
     for callback in trainer.callbacks:
         require(package, callback, *(member for name, member in _OF_CALLBACKS.items() if is_instance(callback, name)))
 
 
+def _is_ddp(trainer: Any) -> bool:
+    return is_instance(trainer.strategy, "DDPStrategy")
+
+
 def has_comm_hook(trainer: Any) -> bool:
-    return trainer.strategy._ddp_comm_hook is not None
+    return _is_ddp(trainer) and trainer.strategy._ddp_comm_hook is not None
 
 
 def syncs_batchnorm(trainer: Any) -> bool:
-    return trainer.strategy._layer_sync is not None
+    return _is_ddp(trainer) and trainer.strategy._layer_sync is not None
 
 
 def logs_now(trainer: Any) -> bool:
@@ -107,3 +125,80 @@ def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[]
 def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool]) -> None:
     """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds."""
     patches.wrap(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda method: condition() and method())
+
+
+def if_nothing_to_train(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:
+    """Call `callback` if the training loop is about to be skipped. It runs after all if the callback moves it back."""
+
+    def run(method: Callable[[], None]) -> None:
+        trainer.fit_loop.setup_data()
+        if trainer.fit_loop.skip:
+            callback()
+        method()
+
+    patches.wrap(trainer.fit_loop, "run", run)
+
+
+def has_nothing_to_train(trainer: Any) -> bool:
+    return bool(trainer.fit_loop.skip)
+
+
+def keep_train_loader_whole(patches: Patches, trainer: Any) -> None:
+    """Keep Lightning's DistributedSampler out of the train loader. It then counts batches as in a single process."""
+
+    def prepare(method: Callable[..., Any], dataloader: Any, shuffle: bool, mode: Any) -> Any:
+        return dataloader if mode == "train" else method(dataloader, shuffle=shuffle, mode=mode)
+
+    patches.wrap(trainer._data_connector, "_prepare_dataloader", prepare)
+
+
+def steps_take_iterator(trainer: Any) -> bool:
+    """Whether `training_step` draws its batches itself."""
+    return is_instance(trainer.fit_loop._data_fetcher, "_DataLoaderIterDataFetcher")
+
+
+def replace_fetcher(patches: Patches, trainer: Any, fetcher: Any) -> None:
+    """Train on the batches of this fetcher. Only `end_epoch` then ends an epoch."""
+    trainer.fit_loop._data_fetcher.teardown()
+    trainer.fit_loop._data_fetcher = fetcher
+    patches.wrap(trainer.fit_loop.epoch_loop, "_num_ready_batches_reached", lambda method: trainer.is_last_batch)
+
+
+def end_epoch(trainer: Any) -> None:
+    """Make the current batch the last of its epoch."""
+    trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+
+
+def forget_restart(trainer: Any) -> None:
+    """Keep the loops from completing the batch, validation or epoch in which a restored checkpoint was saved."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    for loop in (trainer.fit_loop, epoch_loop, epoch_loop.val_loop):
+        loop.on_iteration_done()
+    epoch_loop.batch_progress.reset()
+
+
+def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
+    """Set `current_epoch`. `is_in_epoch`: that epoch has begun."""
+    progress = trainer.fit_loop.epoch_progress
+    progress.reset()
+    progress.increment_by(epoch)
+    if is_in_epoch:
+        progress.increment_ready()
+        progress.increment_started()
+
+
+def set_step(trainer: Any, step: int, batch_steps: int, is_in_batch: bool) -> None:
+    """Set `global_step`, the loggers' step and `total_batch_idx`. `is_in_batch`: the step's batch has not ended."""
+    epoch_loop = trainer.fit_loop.epoch_loop
+    epoch_loop._batches_that_stepped = step - int(is_in_batch)
+    batches = epoch_loop.batch_progress.total
+    batches.increment_by(step * trainer.accumulate_grad_batches - batches.ready)
+    set_global_step(trainer, step * batch_steps)
+
+
+def set_global_step(trainer: Any, global_step: int) -> None:
+    epoch_loop = trainer.fit_loop.epoch_loop
+    progress = epoch_loop.manual_optimization.optim_step_progress
+    if trainer.lightning_module.automatic_optimization:
+        progress = epoch_loop.automatic_optimization.optim_progress.optimizer.step
+    progress.total.increment_by(global_step - trainer.global_step)

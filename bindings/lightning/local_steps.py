@@ -1,29 +1,36 @@
-"""`LocalStepsCallback`: DiLoCo under Lightning's DDP strategy."""
+"""`LocalStepsCallback`: DiLoCo under Lightning, as a member of a job whose workers may come and go."""
 
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping
 from typing import Any
 
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining, warn_of_single_process
 from kvstore.bindings.frameworks.patches import Patches
-from kvstore.bindings.lightning import internals
+from kvstore.bindings.lightning import internals, shared_data
 from kvstore.bindings.lightning.base import CommunicationCallback
+from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
+from kvstore.bindings.lightning.progress import JobProgress, batch_steps
+from kvstore.bindings.lightning.stopping import StopVote, check_same_end, early_stopper
 from kvstore.bindings.torch.checkpoint.gather import equalize
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.parameters import refused
 from kvstore.compression.policy import AUTO
+from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer import Merge
+from kvstore.validation import convert_value
 
 log = logging.getLogger("kvstore")
 
 _COMMUNICATING_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
-_FIXED_SETTINGS = ("kvstore", "balance", "round_deadline", "auto_resume")
-"""Lightning runs all ranks in one process group for the same number of steps, and resumes them itself."""
+_AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
 
 
 class LocalStepsCallback(CommunicationCallback[LocalTraining]):
@@ -34,21 +41,25 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     Args:
         sync_every: optimizer steps between rounds. With manual optimization, each batch counts as one step.
+        share_data: divide the train loader's data among the workers that are present; see `LocalSteps.share_data`.
+            `max_epochs` or `max_steps` then ends the whole job, and the schedulers follow its progress.
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
         compression_params, outer_lr, outer_momentum, outer_merge, delay, fragments: as for `kvstore.LocalSteps`.
-        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`, `balance`,
-            `round_deadline` and `auto_resume`. `optimizer` and `ddp` come from the Trainer.
+        settings: other keyword arguments of `kvstore.bindings.torch.LocalSteps`, except `kvstore`. `optimizer` and
+            `ddp` come from the Trainer.
 
     Raises:
         NotSupportedError: (from `fit`) the strategy is not DDP, or an optimizer communicates in every step.
-        ConfigError: (from `fit`) DDP has a communication hook, or `sync_batchnorm` is set. Else as
-            `kvstore.bindings.torch.LocalSteps`.
+        ConfigError: (from `fit`) DDP has a communication hook, `sync_batchnorm` is set, an option of the Trainer
+            cannot hold with `share_data`, or `balance` or `round_deadline` is set in a process group that spans the
+            replicas. Else as `kvstore.bindings.torch.LocalSteps`.
     """
 
     def __init__(
         self,
         sync_every: int = 100,
         *,
+        share_data: bool = False,
         replica_size: int | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         outer_lr: float | None = None,
@@ -58,14 +69,18 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         fragments: int = 1,
         **settings: Any,
     ) -> None:
-        for name in settings.keys() & set(_FIXED_SETTINGS):
-            raise refused(
-                name, repr(settings[name]), "no value under Lightning, which starts and steps all ranks itself"
-            )
+        if "kvstore" in settings:
+            raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
+        self._shares_data = convert_value(share_data, bool, "share_data", "LocalStepsCallback")
+        self._uneven_settings = [name for name in ("balance", "round_deadline") if settings.get(name)]
+        """Those with which replicas take different numbers of steps."""
+        self._overlapping_settings = [
+            name for name, is_set in [("delay", delay), ("fragments", fragments != 1)] if is_set
+        ]
         settings |= {
             "sync_every": sync_every, "replica_size": replica_size, "compression_params": compression_params,
             "outer_lr": outer_lr, "outer_momentum": outer_momentum, "outer_merge": outer_merge, "delay": delay,
-            "fragments": fragments, "auto_resume": False,
+            "fragments": fragments,
         }  # fmt: skip
         super().__init__(LocalTraining(settings))
 
@@ -73,27 +88,148 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     def state_key(self) -> str:
         return "gradkv.LocalStepsCallback"
 
+    @property
+    def local(self) -> LocalSteps | None:
+        """The `LocalSteps` of the current or last run. None before `on_train_start`, and in a single process."""
+        return getattr(self._cycle, "local", None)
+
+    @property
+    def loader(self) -> SharedLoader | None:
+        """With `share_data`, the loader of the current or last run, which tells the job's epoch and last step."""
+        return self._cycle.loader
+
     def _reset(self) -> None:
         super()._reset()
         self._patches = Patches()
+        self._progress: JobProgress | None = None
+        self._stop_vote: StopVote | None = None
+        self._initial_state: OptimizerState | None = None
+        """From before Lightning has restored a checkpoint, until the job has decided where to resume."""
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_patches": Patches()}
+        of_run = {"_patches": Patches(), "_progress": None, "_stop_vote": None, "_initial_state": None}
+        return super().__getstate__() | of_run
+
+    def _trains_alone(self, trainer: Any) -> bool:
+        return super()._trains_alone(trainer) and not _has_scheduler()
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        self._patches.close()  # those of a `fit` that never began to train, as under the Tuner
+        super().setup(trainer, pl_module, stage)
+        if stage != "fit" or self._trains_alone(trainer):
+            return
+        if self._shares_data:
+            shared_data.check(trainer)
+            internals.keep_train_loader_whole(self._patches, trainer)
+        if _has_scheduler():
+            internals.if_nothing_to_train(self._patches, trainer, lambda: self._ask_the_job(trainer, pl_module))
+
+    def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
+        super().on_fit_start(trainer, pl_module)
+        if self._loaded is not None:
+            self._initial_state = OptimizerState(trainer)
+
+    def _ask_the_job(self, trainer: Any, pl_module: Any) -> None:
+        """This machine's checkpoint is that of a finished run, but the job may be at another step."""
+        if self._loaded is not None and self in trainer.callbacks:
+            self.on_train_start(trainer, pl_module)
+            if internals.has_nothing_to_train(trainer):
+                self.on_train_end(trainer, pl_module)
+
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if self._module is None:
+            super().on_train_start(trainer, pl_module)
 
     def _start(self, trainer: Any, training: Training) -> bool:
         cycle = self._cycle
-        if trainer.world_size == 1:  # also under a launcher
+        if self._trains_alone(trainer):  # also under torchrun
             warn_of_single_process(training.remedy)
             return False
         _check(trainer)
+        if self._shares_data and trainer.global_step and self._loaded is None:
+            raise ConfigError(
+                f"this Trainer is at step {trainer.global_step}, but with share_data=True only a checkpoint tells "
+                "which samples are left: pass ckpt_path, or create a new Trainer"
+            )
         TRAINING_UNFINISHED.clear()
         cycle.start(training)
+        if cycle.local.group_spans_replicas:
+            for name in self._uneven_settings:
+                raise ConfigError(
+                    f"{name} lets replicas take different numbers of steps, but Lightning's process group spans them, "
+                    "and its collectives need all at the same step: remove it, or give each machine a process group "
+                    "of its own with gradkv launch -- torchrun --standalone"
+                )
+        stopper = early_stopper(trainer) if self._has_separate_replicas else None
+        if stopper is not None:
+            StopVote.check(stopper, cycle.local, self._uneven_settings, self._overlapping_settings)
+        if self._has_separate_replicas and not self._shares_data:
+            check_same_end(trainer, cycle.local)
+        self._enter_job(trainer)
+        if stopper is not None:
+            self._stop_vote = StopVote(trainer, cycle.local, cycle.sync_every, self._patches)
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
             self._patches, trainer, lambda: (cycle.local.steps + 1) % cycle.sync_every == 0
         )
         return True
+
+    @property
+    def _has_separate_replicas(self) -> bool:
+        """Whether the job has room for replicas that Lightning's process group does not reach."""
+        return self._cycle.local.num_replicas > 1 and not self._cycle.local.group_spans_replicas
+
+    def _enter_job(self, trainer: Any) -> None:
+        """Continue where the job is. Lightning has restored this machine's checkpoint already, if it has found one."""
+        cycle, local = self._cycle, self._cycle.local
+        loaded, self._loaded = self._loaded, None
+        restored_state = OptimizerState(trainer)
+        initial_state, self._initial_state = self._initial_state or restored_state, None
+        if initial_state is not restored_state:
+            initial_state.restore()
+        cycle.register(_stateful_objects(trainer))
+        if self._shares_data:
+            shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
+
+        if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
+            step = trainer.global_step // batch_steps(trainer)
+            is_at_jobs_step = local.group_spans_replicas or local.first_replica_value(step, "the step") == step
+            if is_at_jobs_step:
+                restored_state.restore()
+            # A checkpoint without our state restarts the count of rounds, unless the job's step is all that is shared.
+            needs_step = self._shares_data or self._has_separate_replicas
+            cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
+            if not is_at_jobs_step:  # the optimizers have the first replica's rates now, and the schedulers do not
+                initial_state.restore_schedules()
+        else:
+            is_at_jobs_step = loaded is None and local.steps == 0
+
+        self._progress = JobProgress(trainer, local, cycle.loader)
+        if self._shares_data or not is_at_jobs_step:
+            self._progress.begin_at_jobs_count()
+            cycle.unfinished = True  # a worker that joins at the very end gets the final model from `finish`
+        else:
+            self._progress.keep_lightnings_count()
+            if self._uneven_settings:
+                self._progress.take_over()
+
+    def _apply_loaded(self, trainer: Any) -> None:
+        has_loaded = self._loaded is not None
+        super()._apply_loaded(trainer)
+        if has_loaded and self._progress is not None:
+            self._progress.after_load()
+
+    def on_train_epoch_start(self, trainer: Any, pl_module: Any) -> None:
+        if self._progress is not None:
+            self._progress.before_epoch()
+
+    def _step(self) -> None:
+        super()._step()
+        if self._progress is not None:
+            self._progress.after_step()
+        if self._stop_vote is not None:
+            self._stop_vote.after_step()
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
         if self._module is not None:  # a callback may have replaced the optimizers, for example to unfreeze layers
@@ -120,8 +256,21 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         super().on_train_end(trainer, pl_module)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
-        if self._module is not None:  # callbacks for SWA and EMA have just given each replica its own average
-            equalize(pl_module, trainer.strategy.root_device, self._cycle.local.excluded.values())
+        self._patches.close()
+        self._progress = self._stop_vote = None
+        if self._module is None:
+            return
+        # Callbacks for SWA and EMA have just given each replica its own average.
+        local = self._cycle.local
+        if trainer.world_size > 1:
+            equalize(pl_module, trainer.strategy.root_device, local.excluded.values())
+        averages = any(is_instance(callback, *_AVERAGING_CALLBACKS) for callback in trainer.callbacks)
+        if averages and self._has_separate_replicas:
+            device = pl_module.device
+            pl_module.to(trainer.strategy.root_device)  # Lightning has moved it to the CPU
+            local.set_weights()
+            local.finish()
+            pl_module.to(device)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         TRAINING_UNFINISHED.set()
@@ -137,6 +286,19 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     def _finish(self) -> None:
         if self._module is not None and self._cycle.unfinished:
             self._cycle.finish()
+            if self._progress is not None:
+                self._progress.after_finish()
+
+
+def _has_scheduler() -> bool:
+    """Whether this process belongs to a job already, as under `gradkv launch` and `join`."""
+    return bool(os.environ.get(ENVIRONMENT["root_uri"]))
+
+
+def _stateful_objects(trainer: Any) -> list[Any]:
+    scaler = getattr(trainer.precision_plugin, "scaler", None)
+    schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+    return [*trainer.optimizers, *schedulers, *([] if scaler is None else [scaler])]
 
 
 def _is_last_epoch(trainer: Any) -> bool:

@@ -12,6 +12,7 @@ from harness import (
     FOLDER,
     Net,
     Recorder,
+    by_rank,
     check_one_trained_model,
     fit,
     held_out_loss,
@@ -24,6 +25,7 @@ from harness import (
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.utils.data import DataLoader, DistributedSampler
 
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import LocalStepsCallback
@@ -286,9 +288,88 @@ def check_other_settings_reach_local_steps():
     with pytest.raises(ParameterError, match="no setting 'exclud'"):
         LocalStepsCallback(exclud="head.*")
     with pytest.raises(ParameterError, match="no value under Lightning"):
-        LocalStepsCallback(balance=True)
-    with pytest.raises(ParameterError, match="round_deadline"):
-        LocalStepsCallback(round_deadline=60)
+        LocalStepsCallback(kvstore="dist_sync")
+    for name, value in [("balance", True), ("round_deadline", 60)]:
+        with pytest.raises(ConfigError, match=f"{name} lets replicas .* process group spans them"):
+            fit(LocalStepsCallback(3, **{name: value}), max_steps=1)
+
+
+class Reads(Net):
+    """Trains on a loader of numbers, with a rate that falls to 0."""
+
+    def __init__(self):
+        super().__init__()
+        self.samples, self.rates, self.validations = [], [], []
+
+    def training_step(self, batch, batch_idx):
+        self.samples += batch.tolist()
+        self.rates.append(self.trainer.optimizers[0].param_groups[0]["lr"])
+        return self.loss(int(batch.sum()))
+
+    def validation_step(self, batch, batch_idx):
+        self.validations.append(self.global_step)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.01, momentum=0.5)
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def fit_shared(*callbacks, net=None, batches=None, **options):
+    callback = LocalStepsCallback(3, share_data=True, compression_params=None)
+    batches = DataLoader(range(40), 2) if batches is None else batches
+    return fit(callback, *callbacks, net=net or Reads(), batches=batches, **options)
+
+
+def check_shared_data_is_seen_once_in_each_epoch():
+    run = fit_shared(max_epochs=2, accumulate_grad_batches=2, validate=True)
+    check_one_trained_model(run)
+    samples = torch.cat(by_rank(torch.tensor(run.net.samples)))
+    assert samples.bincount().tolist() == [2] * 40
+    assert run.net.validations == [5, 10]
+    assert run.net.rates[::2] == pytest.approx([0.01 * (1 - step / 10) for step in range(10)])
+    assert (run.trainer.callbacks[0].local.steps, run.trainer.callbacks[0].loader.epoch) == (10, 2)
+    assert fit_shared(max_epochs=2, val_check_interval=4, validate=True).net.validations == [4, 8, 10, 14, 18, 20]
+
+
+def check_shared_data_resumes_exactly_within_an_epoch():
+    whole = fit_shared(saver("shared", every_n_train_steps=1, save_top_k=-1), max_epochs=2)
+    for step in (4, 10, 12):
+        resumed = fit_shared(max_epochs=2, ckpt_path=FOLDER / "shared" / f"{step}.ckpt")
+        assert resumed.net.samples == whole.net.samples[2 * step :]
+        assert resumed.net.rates == pytest.approx(whole.net.rates[step:])
+        assert torch.equal(resumed.weights, whole.weights)
+
+
+def check_shared_data_continues_a_checkpoint_without_its_state():
+    fit(saver("foreign", save_top_k=-1), net=Reads(), batches=DataLoader(range(40), 2), max_steps=20)
+    with warns("all replicas resume from rank 0's model"):
+        run = fit_shared(max_steps=20, ckpt_path=FOLDER / "foreign" / "10.ckpt")
+    check_one_trained_model(run)
+    assert run.net.rates == pytest.approx([0.01 * (1 - step / 20) for step in range(10, 20)])
+
+
+def check_what_would_change_the_shared_data_is_refused():
+    numbers = range(40)
+    refusals = {
+        "limit_train_batches=1:": {"limit_train_batches": 1},
+        "overfit_batches": {"overfit_batches": 2},
+        "fast_dev_run": {"fast_dev_run": True},
+        "exactly one": {"max_steps": 3},
+        "reload_dataloaders": {"reload_dataloaders_every_n_epochs": 1},
+        "val_check_interval=0.5": {"val_check_interval": 0.5},
+        "of type dict": {"batches": {"a": DataLoader(numbers), "b": DataLoader(numbers)}},
+        "DistributedSampler": {"batches": DataLoader(numbers, sampler=DistributedSampler(numbers, 2, 0))},
+    }
+    for text, options in refusals.items():
+        with pytest.raises(ConfigError, match=text):
+            fit_shared(max_epochs=1, **options)
+    with pytest.raises(ConfigError, match="constant accumulate_grad_batches"):
+        fit_shared(pl.callbacks.GradientAccumulationScheduler({1: 2}), max_epochs=2)
+    run = fit_shared(max_epochs=1)
+    run.trainer.fit_loop.max_epochs = 2
+    with pytest.raises(ConfigError, match="pass ckpt_path"):
+        run.trainer.fit(run.net, DataLoader(numbers, 2))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,143 @@
+"""Keeps Lightning's step, epoch and learning-rate schedulers at those of the job."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from typing import Any
+
+from kvstore.bindings.lightning import internals
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps import LocalSteps
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.errors import ConfigError
+
+log = logging.getLogger("kvstore")
+
+
+class JobProgress:
+    """Lightning counts by itself until `take_over`, or until the job's step jumps. From then on the job counts.
+
+    The job's epoch is that of the shared loader. Without one, an epoch is as many steps as a pass over Lightning's.
+    """
+
+    def __init__(self, trainer: Any, local: LocalSteps, loader: SharedLoader | None) -> None:
+        self._trainer = trainer
+        self._local = local
+        self._loader = loader
+        self._batch_steps = batch_steps(trainer)
+        self._is_in_charge = False
+        self._last_step = local.steps
+        self._first_step = 0
+        """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
+        self._val_check_batch = trainer.val_check_batch
+        self._positions: dict[Any, Callable[[], int]] = {}
+
+    def keep_lightnings_count(self) -> None:
+        """Begin the run at Lightning's own step and epoch."""
+        self._first_step = self._trainer.global_step // self._batch_steps - self._local.steps
+
+    def begin_at_jobs_count(self) -> None:
+        """Begin the run at the job's step and epoch, whatever Lightning has restored."""
+        self.take_over()
+        internals.forget_restart(self._trainer)
+        internals.set_step(self._trainer, self._step, self._batch_steps, is_in_batch=False)
+        internals.set_epoch(self._trainer, self._epoch(), is_in_epoch=False)
+
+    def take_over(self) -> None:
+        """Raises ConfigError if the step does not tell when the job ends."""
+        trainer = self._trainer
+        if self._loader is None and trainer.max_epochs >= 0 and steps_per_epoch(trainer) is None:
+            raise ConfigError(
+                f"this worker continues at the job's step {self._step}, but the train loader has no length, so it "
+                "cannot tell the job's epoch: use max_steps instead of max_epochs"
+            )
+        self._is_in_charge = True
+        for config in trainer.lr_scheduler_configs:
+            if (position := self._position_of(config)) is not None:
+                self._positions[config.scheduler] = position
+        self._set_schedulers()
+
+    def after_step(self) -> None:
+        """Call it in `on_train_batch_end`, after `LocalSteps.step`."""
+        trainer = self._trainer
+        has_jumped = self._local.steps != self._last_step + 1
+        self._last_step = self._local.steps
+        if has_jumped and not self._is_in_charge:
+            self.take_over()
+        if not self._is_in_charge:
+            return
+        internals.set_step(trainer, self._step, self._batch_steps, is_in_batch=True)
+        self._set_schedulers()  # for loggers and checkpoints, which read the rate before the next optimizer step
+        if self._epoch() > trainer.current_epoch:
+            internals.set_epoch(trainer, self._epoch() - 1, is_in_epoch=True)
+            internals.end_epoch(trainer)
+            if trainer.check_val_every_n_epoch is not None and trainer.val_check_batch is not None:
+                trainer.val_check_batch = math.inf  # validate now, although Lightning has counted fewer batches
+
+    def before_epoch(self) -> None:
+        if self._is_in_charge:
+            self._trainer.val_check_batch = self._val_check_batch
+
+    def after_finish(self) -> None:
+        """The last round may have moved the step too: under `balance`, or in a worker that came too late for it."""
+        if self._local.steps != self._last_step:
+            self._last_step = self._local.steps
+            internals.set_global_step(self._trainer, self._step * self._batch_steps)
+
+    def after_load(self) -> None:
+        """Lightning has restored a checkpoint in the middle of the run, and the job with it."""
+        self._last_step = self._local.steps
+
+    @property
+    def _step(self) -> int:
+        return self._first_step + self._local.steps
+
+    def _epoch(self) -> int:
+        """Return the number of whole epochs that the job has trained. It is `max_epochs` only at the job's end."""
+        max_epochs: int = self._trainer.max_epochs
+        if self._loader is None:
+            length = steps_per_epoch(self._trainer)
+            epoch = self._trainer.current_epoch if length is None else self._step // length
+            return epoch if max_epochs < 0 else min(epoch, max_epochs)
+        if max_epochs < 0:
+            return math.floor(self._loader.epoch)
+        return max_epochs if self._loader.is_done else min(math.floor(self._loader.epoch), max_epochs - 1)
+
+    def _position_of(self, config: Any) -> Callable[[], int] | None:
+        """Return a function for the number of steps that this scheduler should have taken. None: that is unknown."""
+        trainer, loader = self._trainer, self._loader
+        stretches = loader is not None and trainer.max_epochs >= 0
+        if not is_schedule(config.scheduler):
+            return None
+        if config.interval == "step":
+            if loader is not None and stretches:
+                stretched = loader.position_in(trainer.estimated_stepping_batches)
+                return lambda: stretched() // config.frequency
+            return lambda: self._step // config.frequency
+        if trainer.lightning_module.automatic_optimization:
+            return lambda: self._epoch() // config.frequency
+        if stretches:  # 'epoch' is the default, so it does not say when the script steps the scheduler
+            log.warning(
+                "the script steps its %s itself, so that schedule may not end with the job: if it steps in every "
+                "batch, return it from configure_optimizers with 'interval': 'step'", type(config.scheduler).__name__,
+            )  # fmt: skip
+        return None
+
+    def _set_schedulers(self) -> None:
+        for scheduler, position in self._positions.items():
+            self._local.schedules.drive(scheduler, position)
+
+
+def batch_steps(trainer: Any) -> int:
+    """Return how far `global_step` advances in one step of the job: in manual optimization, once for each optimizer."""
+    return max(len(trainer.optimizers), 1)
+
+
+def steps_per_epoch(trainer: Any) -> int | None:
+    """Return the steps of a pass over Lightning's own loader, if that has a length."""
+    if trainer.num_training_batches == math.inf:
+        return None
+    steps: int = math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
+    return steps

@@ -1,0 +1,94 @@
+"""`share_data=True`: Lightning's training loop reads the job's batches, and not those of its own loader."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+from torch.utils.data import DataLoader, DistributedSampler
+
+from kvstore.bindings.frameworks.local_training import LocalTraining
+from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.lightning import internals
+from kvstore.bindings.lightning.packages import is_instance
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.errors import ConfigError
+
+
+class Fetcher:
+    """Takes the place of Lightning's fetcher. It reads no batch ahead, and one iterator serves all epochs."""
+
+    done = False
+    """Only a step shows whether an epoch has ended, since the job's plan may change in it."""
+
+    def __init__(self, loader: SharedLoader) -> None:
+        self.fetched = 0
+        self._batches: Iterator[Any] = loader.batches()
+
+    def __iter__(self) -> Fetcher:
+        self.fetched = 0
+        return self
+
+    def __next__(self) -> tuple[Any, int, int]:
+        """Return a batch, its index, and the index of its loader."""
+        batch = next(self._batches)
+        self.fetched += 1
+        return batch, self.fetched - 1, 0
+
+    def teardown(self) -> None:
+        self._batches = iter(())  # ends the loader's worker processes
+
+
+def check(trainer: Any) -> None:
+    """Raise ConfigError for an option of the Trainer that cannot hold when the job divides the data."""
+    has_epochs, has_steps = trainer.max_epochs >= 0, trainer.max_steps >= 0
+    if trainer.fast_dev_run:
+        raise _refused("fast_dev_run", "try the script without share_data, or with a small max_steps")
+    if has_epochs == has_steps:
+        raise _refused(f"max_epochs={trainer.max_epochs} with max_steps={trainer.max_steps}", "set exactly one of them")
+    if trainer.overfit_batches:
+        raise _refused(f"overfit_batches={trainer.overfit_batches}", "train on a torch.utils.data.Subset")
+    if isinstance(trainer.limit_train_batches, int) or trainer.limit_train_batches != 1.0:
+        remedy = "train on a torch.utils.data.Subset, or use max_steps"
+        raise _refused(f"limit_train_batches={trainer.limit_train_batches}", remedy)
+    if trainer.reload_dataloaders_every_n_epochs:
+        raise _refused("reload_dataloaders_every_n_epochs", "remove it, since the job has one dataset")
+    if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval != 1.0:
+        remedy = "give a number of batches, since the length of an epoch changes with the job's workers"
+        raise _refused(f"val_check_interval={trainer.val_check_interval}", remedy)
+    for callback in trainer.callbacks:
+        if is_instance(callback, "GradientAccumulationScheduler"):
+            raise _refused(type(callback).__name__, "set a constant accumulate_grad_batches")
+        if is_instance(callback, "StochasticWeightAveraging"):
+            raise _refused(type(callback).__name__, "it replaces the scheduler and adds an epoch; use WeightAveraging")
+
+
+def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int) -> SharedLoader:
+    """Hand the Trainer's loader to the job. `batch_steps`: how far `global_step` advances in one step of the job."""
+    loader = trainer.train_dataloader
+    if not isinstance(loader, DataLoader):
+        remedy = "train on one torch.utils.data.DataLoader; ConcatDataset and StackDataset combine datasets"
+        raise _refused(f"a train loader of type {type(loader).__name__}", remedy)
+    if isinstance(loader.sampler, DistributedSampler):  # `estimated_stepping_batches` would depend on the machine
+        raise _refused("a DistributedSampler in the train loader", "remove it, since the job divides the data")
+    if internals.steps_take_iterator(trainer):
+        raise _refused("training_step(dataloader_iter)", "let it take a batch")
+    for config in trainer.lr_scheduler_configs:
+        if not config.reduce_on_plateau and not is_schedule(config.scheduler):
+            remedy = "use a scheduler of torch.optim.lr_scheduler, which the job can set to its progress"
+            raise _refused(type(config.scheduler).__name__, remedy)
+
+    end: dict[str, int] = {"epochs": trainer.max_epochs}
+    if trainer.max_steps >= 0:
+        end = {"steps": math.ceil(trainer.max_steps / batch_steps)}
+    shared = cycle.share_data(loader, accumulation_steps=trainer.accumulate_grad_batches, **end)
+    internals.replace_fetcher(patches, trainer, Fetcher(shared))
+    if isinstance(trainer.val_check_interval, float):
+        trainer.val_check_batch = math.inf  # Lightning then validates after the last batch, whichever that is
+    return shared
+
+
+def _refused(what: str, remedy: str) -> ConfigError:
+    return ConfigError(f"LocalStepsCallback(share_data=True) cannot be combined with {what}: {remedy}")
