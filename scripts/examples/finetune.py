@@ -1,17 +1,19 @@
 """Fine-tune a Hugging Face causal language model on a text file. Needs `pip install '.[huggingface]'` in a clone.
 
 gradkv launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt
-torchrun --nproc-per-node 2 scripts/examples/finetune.py book.txt --model distilbert/distilgpt2 --sync-every 20
+The job is elastic and resumable, and each worker may be a machine under torchrun: see docs/how_to/internet.md.
 """
 
+import os
 from typing import TextIO
 
 import click
 import torch
+from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer, get_inverse_sqrt_schedule
 
 import kvstore
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
+from kvstore.bindings.torch import LocalSteps
 
 LENGTH, HELD_OUT, WARMUP = 64, 64, 5  # tokens per sequence, sequences never trained on, warm-up steps
 
@@ -28,8 +30,6 @@ def tokenize(text: str, name: str) -> tuple[torch.Tensor, torch.Tensor]:
 def train_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, tokens: torch.Tensor) -> None:
     optimizer.zero_grad()
     model.train()(tokens, labels=tokens).loss.backward()
-    if isinstance(optimizer, DistributedOptimizer):
-        optimizer.synchronize()  # so that the averaged gradients are clipped
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
     optimizer.step()
 
@@ -43,32 +43,33 @@ def evaluate(model: torch.nn.Module, data: torch.Tensor) -> float:
 @click.argument("text", type=click.File(encoding="utf-8", errors="replace"))
 @click.option("--model", "name", default="EleutherAI/pythia-14m", help="Model name on the Hub, or a directory.")
 @click.option("--steps", type=click.IntRange(1), default=200)
-@click.option("--batch", type=click.IntRange(1), default=2, help="Sequences per worker and step.")
+@click.option("--batch", type=click.IntRange(1), default=2, help="Sequences per process and step.")
 @click.option("--lr", type=click.FloatRange(0, min_open=True), default=5e-5, help="Peak learning rate.")
-@click.option("--sync-every", type=click.IntRange(1), default=1, help="Steps per round; above 1, uses LocalSteps.")
+@click.option("--sync-every", type=click.IntRange(1), default=20, help="Steps per round.")
 @click.option("--out", type=click.Path(file_okay=False, writable=True), default="finetuned", help="Output directory.")
 def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every: int, out: str) -> None:
-    if steps % sync_every:
-        raise click.UsageError(f"--steps {steps} must be a multiple of --sync-every {sync_every}")
     data, held_out = tokenize(text.read(), name)
-    kv = kvstore.create("dist_sync")
-    device = f"cuda:{kv.local_rank % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
+    kv = None if "WORLD_SIZE" in os.environ else kvstore.create("dist_sync")  # under torchrun, LocalSteps creates it
+    local_rank = int(os.environ["LOCAL_RANK"]) if kv is None else kv.local_rank
+    device = "cpu"
+    if torch.cuda.is_available():
+        torch.cuda.set_device(device := f"cuda:{local_rank % torch.cuda.device_count()}")
     torch.set_flush_denormal(True)  # denormal numbers slow a CPU down severalfold
-    model = AutoModelForCausalLM.from_pretrained(name).float().to(device)
+    model = wrapped = AutoModelForCausalLM.from_pretrained(name).float().to(device)
+    if kv is None:
+        torch.distributed.init_process_group()
+        wrapped = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     schedule = get_inverse_sqrt_schedule(optimizer, WARMUP)
-    local = LocalSteps(model, optimizer=optimizer, kvstore=kv, sync_every=sync_every) if sync_every > 1 else None
-    if local is None:
-        optimizer = DistributedOptimizer(optimizer, model.named_parameters(), kv, {"type": "auto"})
-    batches = data[kv.rank :: kv.num_workers].split(batch)
-    for step in range(steps):
-        if kv.local_rank == 0 and step % 50 == 0:
-            print(f"step {step}: held-out loss {evaluate(model, held_out.to(device)):.4f}", flush=True)
-        train_step(model, optimizer, batches[step % len(batches)].to(device))
+    local = LocalSteps(model, optimizer=optimizer, ddp=() if wrapped is model else wrapped, sync_every=sync_every)
+    for tokens in local.share_data(DataLoader(data, batch), steps=steps, scheduler=schedule):
+        if local_rank == 0 and local.steps % 50 == 0:
+            print(f"step {local.steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}", flush=True)
+        train_step(wrapped, optimizer, tokens.to(device))
         schedule.step()
-        if local is not None:
-            local.step()
-    if kv.local_rank == 0:  # all ranks hold the same weights, so each machine saves its own copy
+        local.step()
+    local.finish()
+    if local_rank == 0:  # all ranks hold the same weights, so each machine saves its own copy
         model.save_pretrained(out)
         AutoTokenizer.from_pretrained(name).save_pretrained(out)
         print(f"step {steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}, saved in {out}")

@@ -150,7 +150,6 @@ def test_finetune_improves_a_pretrained_model_under_torchrun(preloaded: list[str
     [
         (["missing.txt"], "'missing.txt': No such file"),
         (["short.txt"], "too short: 6 tokens, at least 8192 needed"),
-        (["short.txt", "--steps", "10", "--sync-every", "4"], "--steps 10 must be a multiple of --sync-every 4"),
     ],
 )
 def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloaded: list[str], tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
 from scripts.bench.finetune.results import ALONE, Settings
 from scripts.bench.network import FIRST
 from scripts.bench.systems import wrap_in_ddp
-from scripts.examples.finetune import WARMUP, evaluate, train_step
+from scripts.examples.finetune import WARMUP, evaluate
 
 
 class Worker:
@@ -54,10 +54,18 @@ class Worker:
 
     def train(self, until: int) -> None:
         for step in range(self._steps, until):
-            train_step(self._wrapped, self._optimizer, self._batches[step % len(self._batches)])
+            self._train_step(self._batches[step % len(self._batches)])
             self._schedule.step()
             self._after_step()
         self._steps = until
+
+    def _train_step(self, tokens: torch.Tensor) -> None:
+        self._optimizer.zero_grad()
+        self._wrapped.train()(tokens, labels=tokens).loss.backward()
+        if isinstance(self._optimizer, DistributedOptimizer):
+            self._optimizer.synchronize()  # so that the averaged gradients are clipped
+        torch.nn.utils.clip_grad_norm_(self._wrapped.parameters(), 1.0)
+        self._optimizer.step()
 
     def evaluate(self) -> float:
         """Return the summed loss of this worker's share of the held-out sequences."""
