@@ -72,7 +72,9 @@ class LedgerPiggyback(Piggyback):
         gathered = kv.group.all_gather(throughput, "the workers' batch sizes", int)
         # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
         agreed = kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + "batch sizes", list[tuple[int, int]])
-        self._initial_throughputs = dict(agreed[agreed.root])
+        self._initial_throughputs = {kv.rank: throughput}
+        if agreed:  # a scheduler that was replaced has no record
+            self._initial_throughputs = dict(agreed[agreed.root])
         if self.result.any():  # the job has completed rounds before this worker joined
             self._set_ledger(self._planned(self.reader.ledger, self.result))
         else:
