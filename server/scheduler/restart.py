@@ -55,6 +55,8 @@ def _learn_from(table: SlotTable, register: Register, now: float) -> None:
         slot.incarnation = gone.incarnation
         if gone.vacant and slot.is_live:
             table.apply(slot, Event.VACATE, now)
+        elif not gone.lost and slot.is_live:  # it has finished, and will never register again
+            table.apply(slot, Event.LEAVE, now)
 
     live = {worker.rank: worker.incarnation for worker in register.roster.replacements}
     if register.role is Role.WORKER and register.rank is not None:

@@ -12,6 +12,7 @@ from kvstore.errors import PeerLostError
 from kvstore.network.messages import Exited, Failed, Register
 from kvstore.network.wire import Wire
 from kvstore.runtime.member import MemberState
+from kvstore.runtime.roster import SlotState
 from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.server.scheduler.membership import Membership
 from kvstore.shared_types import Role
@@ -93,6 +94,17 @@ def test_the_new_scheduler_learns_what_the_launcher_saw_meanwhile(cluster: Any) 
     exited = Exited(role=Role.WORKER, rank=1, code=-9)
     cluster.simulator.call(SCHEDULER, lambda machine: machine.receive("launcher", exited, (), cluster.simulator.now))
     assert sums(cluster, push_and_pull([first, third]), 5.0) == [{5.0}] * 2, "nobody waits for its silence"
+
+
+def test_the_new_scheduler_does_not_take_a_finished_worker_for_a_lost_one(cluster: Any) -> None:
+    first, finished, _ = cluster.workers
+    finished.leave()
+    member = cluster.simulator.machine(first.name).member
+    cluster.run_until(lambda: member.roster.worker(1).gone is not None, DEATH, "the news of its end")
+    cluster.simulator.kill(finished.name)
+    scheduler = restart(cluster)
+    back(cluster, scheduler)
+    assert scheduler.table.workers[1].state is SlotState.LEFT
 
 
 def test_who_was_replaced_is_shut_out_by_the_new_scheduler(cluster: Any) -> None:
