@@ -19,7 +19,7 @@ class Anything(type):
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        return Anything(name, (), {})
+        return Anything(name, (), {"__call__": lambda self, function: function})  # an instance may be a decorator
 
     def __getitem__(cls, argument: object) -> Any:
         return cls
