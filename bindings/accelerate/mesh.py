@@ -1,6 +1,7 @@
 """Makes sure that FSDP2 shards a model within each machine, and replicates it between machines.
 
 By default, accelerate shards over all processes. Each layer's weights and gradients would then cross the slow link.
+Under `gradkv launch` that default is right, because the process group is one worker, and so one replica.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from torch import nn
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.torch.ddp.connect import find_machines
+from kvstore.bindings.torch.launched import worker_name
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.errors import ConfigError
 
@@ -22,7 +24,7 @@ log = logging.getLogger("kvstore")
 
 def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
     """Give an accelerator with FSDP2 and no `ParallelismConfig` one. Every rank calls it, before `prepare`."""
-    if not internals.uses_fsdp2(accelerator) or accelerator.parallelism_config is not None:
+    if not internals.uses_fsdp2(accelerator) or accelerator.parallelism_config is not None or worker_name():
         return
     if shape := mesh_shape(find_machines(None, accelerator.device), replica_size):
         internals.set_mesh(accelerator, *shape)
@@ -33,7 +35,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
 def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None = None) -> None:
     """Raise ConfigError unless FSDP2 has replicated the model. Warn if a replica spans machines. All ranks call it."""
     meshes = {group.mesh_info.mesh for group in parameter_groups(model)}
-    if not meshes or accelerator.num_processes == 1:
+    if not meshes or accelerator.num_processes == 1 or worker_name():
         return
     machines = find_machines(None, accelerator.device)
     if any(mesh.ndim != 2 or mesh.size(0) == 1 for mesh in meshes):

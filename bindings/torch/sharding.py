@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.launched import worker_name
 from kvstore.errors import ConfigError, NotSupportedError
 from torch import nn
 
@@ -66,6 +67,8 @@ def stop_replicating(group: Any) -> int:
 def independent_replicas(model: nn.Module) -> Iterator[None]:
     """Let the replicas of a model under HSDP train on their own. Other models are left alone.
 
+    So is a model under `gradkv launch`, whose process group is one worker and has to keep one model.
+
     Raises ConfigError if the model has an all-reduce hook, such as that of `average_shards`.
     """
     meshes = {group: group.mesh_info for group in parameter_groups(model)}
@@ -74,8 +77,9 @@ def independent_replicas(model: nn.Module) -> Iterator[None]:
             "this FSDP2 model has gradient compression or another all-reduce hook, which would communicate between "
             "machines in every step: use local steps on a newly sharded model"
         )
-    for group in meshes:
-        stop_replicating(group)
+    if worker_name() is None:
+        for group in meshes:
+            stop_replicating(group)
     try:
         yield
     finally:

@@ -4,6 +4,7 @@ All files have the format of `kv.save`. Each process reads and writes only its o
 
 - `local_steps.R.P.safetensors`, of process P of replica R: its buffers, excluded parameters and stateful objects. A
   worker adds its weights, step count and codec state. Under DDP, only the leader saves what is equal in the replica.
+  A leader that gathers a sharded model saves the whole weights, and each process's state of the objects with shards.
 - `local_steps.outer.P.safetensors`, of replica 0's workers: the global weights and the outer optimizer.
 """
 
@@ -24,11 +25,12 @@ import torch
 from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
     ExcludedState,
+    PerProcess,
     is_equal_in_replica,
     shared_buffers,
 )
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
-from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, holds_shards, serialize
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile
@@ -39,6 +41,7 @@ from kvstore.values.dtypes import NDArray
 
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.layout import Layout
+    from kvstore.bindings.torch.local_steps.link import WorkerLink
     from kvstore.bindings.torch.local_steps.worker import Worker
 
 log = logging.getLogger("kvstore")
@@ -60,6 +63,7 @@ class Metadata(msgspec.Struct, omit_defaults=True):
     replicas: int
     replica_size: int = msgspec.field(name="size")
     sharded: bool
+    """Whether each process was a worker, of a job for its shard."""
     checkpoint_id: str = msgspec.field(name="identity")
     """Equal in all files of one checkpoint."""
     outer_summary: dict[str, Any] = msgspec.field(name="outer", default_factory=dict)
@@ -70,8 +74,9 @@ class Metadata(msgspec.Struct, omit_defaults=True):
 class _Participant:
     """One process's part in saving or loading one checkpoint."""
 
-    def __init__(self, layout: Layout, worker: Worker | None, parameters: Parameters, objects: Sequence[Any]) -> None:
-        self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, worker, parameters
+    def __init__(self, layout: Layout, link: WorkerLink, parameters: Parameters, objects: Sequence[Any]) -> None:
+        self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, link.worker, parameters
+        self._link = link
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
         self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
@@ -80,6 +85,14 @@ class _Participant:
         self._own_name, self._first_name, self._outer_name = (
             PATTERN.replace("*", f"{replica}.{self._replica.position}") for replica in (layout.index, 0, "outer")
         )
+
+    def _is_in_leader(self, stateful: Any) -> bool:
+        """Whether the leader's file has every process's state of this object."""
+        return self._layout.gathers_shards and holds_shards(stateful)
+
+    def _of_all_processes(self, name: str) -> contextlib.closing[PerProcess]:
+        """All processes call it, for an object that `_is_in_leader`."""
+        return contextlib.closing(PerProcess(self._objects[name], name, self._replica, self._link.requests, True))
 
 
 class CheckpointWriter(_Participant):
@@ -112,8 +125,14 @@ class CheckpointWriter(_Participant):
 
     def _write(self, directory: Path, announce: bool) -> None:
         self._replica.run_on_all_ranks(partial(_make_directory, directory))
-        ids = self._replica.run_on_all_ranks(partial(self._save_worker_state, directory, announce))
-        checkpoint_id = ids[self._layout.worker_position]
+        with self._link.call():
+            own_id = self._save_worker_state(directory, announce)
+        checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
+        for name, stateful in self._objects.items():
+            if self._is_in_leader(stateful):
+                with self._of_all_processes(name) as states, self._link.call() as worker:
+                    if worker is not None:
+                        self._own.registered[name] = serialize(states)
         self._replica.run_on_all_ranks(partial(self._write_own_file, directory, checkpoint_id))
 
     def _save_worker_state(self, directory: Path, announce: bool) -> str | None:
@@ -131,11 +150,13 @@ class CheckpointWriter(_Participant):
     def _write_own_file(self, directory: Path, checkpoint_id: str) -> None:
         layout, worker = self._layout, self._worker
         for name, stateful in self._objects.items():
+            if self._is_in_leader(stateful):
+                continue
             if worker is not None or name == BUFFERS or not is_equal_in_replica(stateful, self._parameters):
                 self._own.registered[name] = serialize(stateful)
         if self._parameters.excluded:
             self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
-        metadata = Metadata(VERSION, layout.count, self._replica.size, layout.sharded, checkpoint_id)
+        metadata = Metadata(VERSION, layout.count, self._replica.size, layout.job_per_shard, checkpoint_id)
         if worker is not None and layout.index == 0:
             metadata.outer_summary = OuterFile.summary_of(directory / self._outer_name)
             metadata.user_state = dict(worker.kvstore.checkpoints.user_state)
@@ -204,7 +225,10 @@ class CheckpointReader(_Participant):
         self._metadata = _metadata_of(read_header(file), file)
         saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
         if saved != now:
-            reason = f"{self._directory} has the model in {saved} shards, and this job has {now}: shard it as before"
+            reason = (
+                f"{self._directory} has the model in {saved} shards, and this job has {now}: shard and launch it as "
+                "before. Under gradkv launch, the shards of a machine count as one"
+            )
             raise CheckpointError(reason, path=str(self._directory))
 
     def _broadcast_metadata(self) -> Any:
@@ -289,12 +313,21 @@ class CheckpointReader(_Participant):
     def _restore_object(self, name: str) -> None:
         """Load this process's state, or the leader's if it has none."""
         state = self._own.registered.pop(name, None)
+        source = f"{name!r} in {self._directory / self._own_name}"
+        if self._is_in_leader(self._objects[name]):
+            self._run_on_all_replicas(partial(self._restore_shards, name, state, source))
+            return
         if self._layout.has_followers and not all(self._replica.run_on_all_ranks(partial(bool, state is not None))):
             leader_state = self._replica.leader_bytes(state)
             state = leader_state if state is None else state
         assert state is not None, "`_validate` has counted the worker's entries"
-        source = f"{name!r} in {self._directory / self._own_name}"
         self._run_on_all_replicas(partial(deserialize_into, self._objects[name], state, source))
+
+    def _restore_shards(self, name: str, state: NDArray | None, source: str) -> None:
+        with self._of_all_processes(name) as states, self._link.call() as worker:
+            if worker is not None:
+                assert state is not None, "`_validate` has counted the worker's entries"
+                deserialize_into(states, state, source)
 
     def _restore_excluded(self) -> None:
         file = self._directory / self._own_name
@@ -309,16 +342,16 @@ class CheckpointReader(_Participant):
 
     def _restore_worker(self) -> None:
         """Load the servers' state, and then the worker's weights and step count."""
-        if self._worker is None:
-            return
-        store, retired = self._worker.kvstore, self._worker.release_keys()
-        needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
-        progress = self._own.registered.pop(PROGRESS)
-        store.load(
-            OuterFile(self._directory / self._outer_name, self._metadata.outer_summary, self._own, needed, retired)
-        )
-        store.user_state = self._metadata.user_state
-        self._worker.restore(deserialize(progress, str(self._directory)))
+        with self._link.call() as worker:
+            if worker is None:
+                return
+            store, retired = worker.kvstore, worker.release_keys()
+            needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
+            progress = self._own.registered.pop(PROGRESS)
+            outer = self._directory / self._outer_name
+            store.load(OuterFile(outer, self._metadata.outer_summary, self._own, needed, retired))
+            store.user_state = self._metadata.user_state
+            worker.restore(deserialize(progress, str(self._directory)))
 
 
 def _make_directory(directory: Path) -> None:

@@ -1,7 +1,7 @@
 """State of `LocalSteps` that differs between the processes of a replica.
 
-Under DDP only the leader is a worker, so only the leader's registered state reaches the checkpoints of the store. It
-collects the state of its followers before a checkpoint, and distributes it after a load.
+Only the leader is a worker, so only the leader's registered state reaches the checkpoints of the store. It collects
+the state of its followers when a checkpoint is written, and distributes it when one is loaded.
 """
 
 from __future__ import annotations
@@ -12,13 +12,21 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, is_shareable, persistent_buffers
-from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.checkpoint.serialize import (
+    PER_PROCESS_OF,
+    deserialize_into,
+    holds_shards,
+    serialize,
+    stored_name,
+    warn_of_other_replica,
+)
+from kvstore.bindings.torch.parameters import Parameters, is_sharded
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.replica import Replica
+    from kvstore.bindings.torch.local_steps.requests import Requests
 
 log = logging.getLogger("kvstore")
 
@@ -42,38 +50,73 @@ class ExcludedState:
 
 
 class PerProcess:
-    """Represents an object that differs within the replica, such as a data loader, in the leader's checkpoints."""
+    """Represents an object that differs within the replica in the leader's checkpoints.
 
-    def __init__(self, stateful: Any, replica: Replica) -> None:
-        self._stateful, self._replica = stateful, replica
+    That may be a data loader, or an optimizer of shards. Every process creates it, and the leader calls its methods
+    within a `WorkerLink.call`.
+    """
+
+    def __init__(self, stateful: Any, name: str, replica: Replica, requests: Requests, sharded: bool) -> None:
+        """`name` is equal in all processes. `sharded`: the model is, so the state fits only as many processes."""
+        self.stands_for = stored_name(stateful)
+        self._stateful = stateful
+        self._replica = replica
+        self._requests = requests
+        self._sharded = sharded
+        self._collect, self._distribute = f"collect {name}", f"distribute {name}"
         self._states: list[NDArray] = []
-        """The serialized state of each process, by position."""
-
-    def collect(self) -> None:
-        """Take the state of every process. All of them call it."""
-        try:
-            self._replica.run_on_all_ranks(self._serialize_own)
-        except CheckpointError as error:
-            log.warning("the checkpoint will lack the state of %s: %s", type(self._stateful).__name__, error)
-            self._states = []
-        else:
-            self._states = self._replica.all_gather_bytes(self._states[0])
-
-    def distribute(self) -> None:
-        """Give every process its part of the state that the leader has loaded, if any. All of them call it."""
-        for position in range(self._replica.leader_value(len(self._states))):
-            data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
-            if position == self._replica.position:
-                deserialize_into(self._stateful, data, _SOURCE)
+        """The serialized state of each process by position, in the leader and during a request."""
+        requests.add(self._collect, self._send_own)
+        requests.add(self._distribute, self._receive_own)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"processes": [torch.from_numpy(state) for state in self._states]}
+        try:
+            self._check_served()
+            self._requests.run(self._collect)
+        except CheckpointError as error:
+            log.warning("the checkpoint will lack the state of %s: %s", type(self._stateful).__name__, error)
+        states, self._states = self._states, []
+        processes = [torch.from_numpy(state) for state in states]
+        return {"processes": processes, "sharded": self._sharded, PER_PROCESS_OF: self.stands_for}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._states = [tensor.numpy() for tensor in state["processes"]]
+        saved = state["processes"]
+        if not saved:
+            return
+        if state.get("sharded", False) != self._sharded or (self._sharded and len(saved) != self._replica.size):
+            warn_of_other_replica(self.stands_for)
+            return
+        self._check_served()
+        self._states = [tensor.numpy() for tensor in saved]
+        try:
+            self._requests.run(self._distribute, min(len(saved), self._replica.size))
+        finally:
+            self._states = []
 
-    def _serialize_own(self) -> None:
-        self._states = [serialize(self._stateful)]
+    def close(self) -> None:
+        """Let go of the object, which the requests hold."""
+        self._requests.remove(self._collect)
+        self._requests.remove(self._distribute)
+
+    def _check_served(self) -> None:
+        if not self._requests.are_served:
+            raise CheckpointError("the replica's other processes take no part: call local.kvstore.save or load in all")
+
+    def _send_own(self) -> None:
+        own: list[NDArray] = []
+        self._replica.run_on_all_ranks(lambda: own.append(serialize(self._stateful)))  # all fail before any sends
+        others = self._replica.gather_bytes(own[0], _SOURCE)
+        if self._replica.position == 0:
+            self._states = [own[0], *others.values()]
+
+    def _receive_own(self, count: int) -> None:
+        own = None
+        for position in range(count):
+            data = self._replica.leader_bytes(None if self._replica.position else self._states[position])
+            if position == self._replica.position:
+                own = data
+        if own is not None:  # after all transfers, since it may fail
+            deserialize_into(self._stateful, own, _SOURCE)
 
 
 def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
@@ -83,32 +126,29 @@ def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
 
 def is_equal_in_replica(stateful: Any, parameters: Parameters) -> bool:
     """Whether the leader's state serves its followers. With excluded parameters, each has its own optimizer state."""
+    if holds_shards(stateful):
+        return False
     return is_shareable(stateful) and not any(tensor.requires_grad for tensor in parameters.excluded.values())
 
 
-def wrap_for_leader(stateful: Any, replica: Replica, parameters: Parameters) -> Any:
-    """Return the object that the leader registers in place of `stateful`."""
-    if stateful is parameters.source or is_equal_in_replica(stateful, parameters):
-        return stateful
-    return PerProcess(stateful, replica) if hasattr(stateful, "state_dict") else stateful  # the worker refuses the rest
+def needs_all_processes(stateful: Any, parameters: Parameters) -> bool:
+    """Whether the leader has to register a `PerProcess` in place of `stateful`."""
+    if stateful is parameters.source or not hasattr(stateful, "state_dict"):  # the worker refuses the latter
+        return False
+    if isinstance(stateful, torch.nn.Module) and holds_shards(stateful):
+        # Of the trained model, or of a wrapper around it, the worker registers only the buffers.
+        return parameters.names.keys().isdisjoint(map(id, stateful.parameters()))
+    return not is_equal_in_replica(stateful, parameters)
 
 
-def collect(wrapped_objects: Iterable[Any]) -> None:
-    """Bring results of `wrap_for_leader` up to date in the leader."""
-    for wrapped in wrapped_objects:
-        if isinstance(wrapped, PerProcess):
-            wrapped.collect()
-
-
-def distribute(wrapped_objects: Iterable[Any], replica: Replica, parameters: Parameters) -> None:
-    """Give all processes the state that the leader has loaded into results of `wrap_for_leader`."""
+def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters) -> None:
+    """Give all processes the state that the leader has loaded into objects that are equal in the replica."""
     excluded = set(map(id, parameters.excluded.values()))
-    for wrapped in wrapped_objects:
-        if isinstance(wrapped, PerProcess):
-            wrapped.distribute()
-        elif isinstance(wrapped, torch.nn.Module):
-            replica.broadcast(t for t in (*wrapped.parameters(), *wrapped.buffers()) if id(t) not in excluded)
+    for stateful in objects:
+        if isinstance(stateful, torch.nn.Module):
+            tensors = (*stateful.parameters(), *stateful.buffers())
+            replica.broadcast(tensor for tensor in tensors if id(tensor) not in excluded and not is_sharded(tensor))
         else:
-            data = replica.leader_bytes(None if replica.position else serialize(wrapped))
+            data = replica.leader_bytes(None if replica.position else serialize(stateful))
             if replica.position:
-                deserialize_into(wrapped, data, _SOURCE)
+                deserialize_into(stateful, data, _SOURCE)

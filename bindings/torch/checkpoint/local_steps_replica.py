@@ -27,9 +27,10 @@ class ReplicaCheckpoints:
         self._link = link
         self._parameters = parameters
         self._optimizers = optimizers
-        self._in_leader: list[Any] = []
-        """The objects that the leader has registered for the whole replica, if that has followers."""
-        self._is_periodic = layout.replica.leader_value(layout.store is not None and layout.store.checkpoints.periodic)
+        self._equal_in_replica: list[Any] = []
+        """The objects of which the leader has registered its own state for its followers too."""
+        self._per_process = 0
+        """How many `PerProcess` the leader has registered."""
         if parameters.excluded:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 
@@ -37,19 +38,10 @@ class ReplicaCheckpoints:
         self._register_with_worker(stateful_objects, is_excluded_state=False)
         self.registered += stateful_objects
 
-    def before_round(self) -> None:
-        """A periodic checkpoint may be taken in any round, and only the leader knows in which."""
-        if self._is_periodic:
-            self.before_store_save()
-
-    def before_store_save(self) -> None:
-        """Give the leader the state of its followers."""
-        per_process.collect(self._in_leader)
-
     def after_store_load(self) -> None:
         """Give the followers the state that `kvstore.load` has restored in their leader."""
         if self._layout.has_followers:
-            per_process.distribute(self._in_leader, self._layout.replica, self._parameters)
+            per_process.distribute(self._equal_in_replica, self._layout.replica, self._parameters)
             self._layout.replica.broadcast(per_process.shared_buffers(self._parameters).values())
 
     def writer(self, stateful_objects: Sequence[Any]) -> CheckpointWriter:
@@ -58,10 +50,10 @@ class ReplicaCheckpoints:
                 "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
                 "optimizer when you save and load, or call local.register_state(optimizer)"
             )
-        return CheckpointWriter(self._layout, self._link.worker, self._parameters, self._select(stateful_objects))
+        return CheckpointWriter(self._layout, self._link, self._parameters, self._select(stateful_objects))
 
     def reader(self, stateful_objects: Sequence[Any]) -> CheckpointReader:
-        return CheckpointReader(self._layout, self._link.worker, self._parameters, self._select(stateful_objects))
+        return CheckpointReader(self._layout, self._link, self._parameters, self._select(stateful_objects))
 
     def _select(self, stateful_objects: Sequence[Any]) -> list[Any]:
         """Return the objects of a checkpoint: these, or else the registered ones. The model is saved in any case."""
@@ -79,11 +71,20 @@ class ReplicaCheckpoints:
     def _register_with_worker(self, objects: Sequence[Any], is_excluded_state: bool) -> None:
         replica = self._layout.replica
         if self._layout.has_followers:
-            objects = [per_process.wrap_for_leader(stateful, replica, self._parameters) for stateful in objects]
+            objects = [self._for_leader(stateful) for stateful in objects]
         with self._link.call() as worker:
             if worker is not None:
                 worker.register_state(objects, is_excluded_state)
         if self._layout.has_followers:
+            equal = [stateful for stateful in objects if not isinstance(stateful, per_process.PerProcess)]
             if replica.leader_value(worker is not None and worker.has_loaded_state):
-                per_process.distribute(objects, replica, self._parameters)
-            self._in_leader += objects
+                per_process.distribute(equal, replica, self._parameters)
+            self._equal_in_replica += equal
+
+    def _for_leader(self, stateful: Any) -> Any:
+        """Return the object that the leader registers in place of `stateful`."""
+        if not per_process.needs_all_processes(stateful, self._parameters):
+            return stateful
+        self._per_process += 1
+        name, layout = f"registered {self._per_process}", self._layout
+        return per_process.PerProcess(stateful, name, layout.replica, self._link.requests, layout.gathers_shards)

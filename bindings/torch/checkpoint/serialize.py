@@ -11,6 +11,7 @@ In the JSON, a dict whose only key is a tag stands for another type. State gets 
 from __future__ import annotations
 
 import json
+import logging
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -37,6 +38,8 @@ from kvstore.errors import CheckpointError, KVStoreError
 from kvstore.values.arrays import host_view
 from kvstore.values.dtypes import NDArray
 
+log = logging.getLogger("kvstore")
+
 FORMAT, FORMAT_3, FORMAT_4 = (f"gradkv torch optimizer {version}" for version in (2, 3, 4))
 _TAGS = {FORMAT: frozenset({"tensor", "stored tensor", "counted", "tuple"})}
 _TAGS[FORMAT_3] = _TAGS[FORMAT] | {"items", "counter", "set", "bytes", "array", "dtype", "device"}
@@ -46,6 +49,8 @@ _TAGS[FORMAT_4] = _TAGS[FORMAT_3] | {
 }  # fmt: skip
 _STORED_NAMES = {"NamedTensors": "Tensors", "StateDictWrapper": "Plain"}
 """Serialized state records its class's name. These classes keep the names that existing files have."""
+PER_PROCESS_OF = "per process of"
+"""The entry by which a `PerProcess` names the class that it stands for. Its attribute is `stands_for`."""
 
 
 class StateDictWrapper:
@@ -69,7 +74,7 @@ def serialize(value: Any, memory: NDArray | None = None) -> NDArray:
     if not isinstance(stateful, torch.optim.Optimizer):
         settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
-    plain = {"name": _stored_name(stateful), "shapes": _shapes(stateful), **encoder.encode(state, "")}
+    plain = {"name": stored_name(stateful), "shapes": _shapes(stateful), **encoder.encode(state, "")}
     frames = safetensors_frames(encoder.tensors, {"format": encoder.format, "plain": json.dumps(plain)})
     pieces = [np.frombuffer(frame, np.uint8) for frame in frames.values()]
     size = sum(map(len, pieces))
@@ -99,7 +104,11 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
     except (SafetensorError, ValueError, KeyError, TypeError) as error:
         raise CheckpointError(f"{source} cannot be read: {error}", path=source) from error
     name, kind = type(stateful).__name__, "optimizer" if isinstance(stateful, torch.optim.Optimizer) else "object"
-    if plain.pop("name", None) != _stored_name(stateful):
+    saved_name = plain.pop("name", None)
+    if saved_name != stored_name(stateful):
+        if _stands_for(saved_name, plain) == getattr(stateful, "stands_for", stored_name(stateful)):
+            warn_of_other_replica(_stands_for(saved_name, plain))
+            return
         raise CheckpointError(f"{source} is not the state of a {name} {kind}", path=source)
     try:
         for place, (before, now) in enumerate(zip(plain.pop("shapes"), _shapes(stateful), strict=True)):
@@ -107,10 +116,24 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
         state = _Decoder(tensors, _TAGS[metadata["format"]], stateful).decode(plain)
         stateful.load_state_dict(state if kind == "optimizer" else state["state"])
+        _match_single_shards(stateful)
         for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):
             group.update(settings)
     except (KeyError, ValueError, TypeError, AttributeError, RuntimeError) as error:
         raise CheckpointError(f"{source} does not match this {kind}'s parameters: {error}", path=source) from error
+
+
+def warn_of_other_replica(name: str) -> None:
+    log.warning(
+        "the state of %s is not loaded, because a machine with another number of processes or shards has saved it", name
+    )
+
+
+def _stands_for(saved_name: Any, plain: Mapping[str, Any]) -> Any:
+    """Return the class that saved state belongs to, whether one process has saved it or each of a replica."""
+    if saved_name == "PerProcess":
+        return plain["state"].get(PER_PROCESS_OF, saved_name)
+    return saved_name
 
 
 def save_states(value: Any, path: str | PathLike[str]) -> None:
@@ -316,12 +339,31 @@ def _instance(kind: Any, calls_init: bool, arguments: list[Any], state: Any = No
 
 def _as_shard(tensor: torch.Tensor, shape: Any, sharded: Mapping[Any, Any]) -> torch.Tensor:
     """Return a DTensor of this shape, placed like a parameter, whose local shard is `tensor`."""
+    if not sharded and tuple(shape) == tensor.shape:  # the only shard, for a model that is not sharded
+        return tensor
     if (like := sharded.get((tuple(shape), tuple(tensor.shape)))) is None:
         raise ValueError(f"no parameter of shape {tuple(shape)} has a shard of shape {tuple(tensor.shape)} here")
     tensor = tensor.to(like.device)
     return type(like.detach()).from_local(
         tensor, like.device_mesh, like.placements, shape=like.shape, stride=like.stride()
     )
+
+
+def _match_single_shards(stateful: Any) -> None:
+    """Let an optimizer of parameters that have only one shard use the state of a model that was not sharded."""
+    if not isinstance(stateful, torch.optim.Optimizer) or not (sharded := _sharded_by_shape(stateful)):
+        return
+    for parameter, state in stateful.state.items():
+        if not is_sharded(parameter) or parameter.device_mesh.size() > 1:
+            continue
+        for name, value in state.items():
+            if type(value) is torch.Tensor and value.shape == parameter.shape:
+                state[name] = _as_shard(value, parameter.shape, sharded)
+
+
+def holds_shards(stateful: Any) -> bool:
+    """Whether this is a module or an optimizer with sharded parameters."""
+    return bool(_sharded_by_shape(stateful))
 
 
 def _sharded_by_shape(stateful: Any) -> dict[Any, torch.Tensor]:
@@ -336,7 +378,7 @@ def _scheduled_groups(stateful: Any) -> Any:
     return stateful.optimizer.param_groups if isinstance(stateful, torch.optim.lr_scheduler.LRScheduler) else []
 
 
-def _stored_name(stateful: Any) -> str:
+def stored_name(stateful: Any) -> str:
     return _STORED_NAMES.get(type(stateful).__name__, type(stateful).__name__)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprint, norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.parameters import Parameters, as_stored, is_sharded
 from torch import Tensor
 
 
@@ -46,6 +46,13 @@ class FrozenEdits:
         return {
             name: fingerprint(tensor)
             for name, tensor in tensors.items()
-            if self._enabled and type(tensor) is torch.nn.Parameter and tensor.is_floating_point()
+            if self._enabled and _is_plain_parameter(tensor) and tensor.is_floating_point()
             if not tensor.is_meta
         }
+
+
+def _is_plain_parameter(tensor: Tensor) -> bool:
+    """Whether it is a parameter, or a shard of one, that is not of a subclass such as a quantized weight's."""
+    if is_sharded(tensor):
+        return isinstance(tensor, torch.nn.Parameter) and type(as_stored(tensor)) is Tensor
+    return type(tensor) is torch.nn.Parameter

@@ -1,8 +1,9 @@
 """`LocalSteps`: DiLoCo for a PyTorch model.
 
 A replica is a set of processes that train one copy of the model together, under DDP or FSDP2, or a single process. Its
-first process is the leader. A worker is a process that has a store and runs the rounds. Under DDP the leader is the
-only worker, and the other processes are followers. Under FSDP2 every process is a worker.
+first process is the leader. A worker is a process that has a store and runs the rounds. The leader is the only worker,
+and the other processes are followers. Only under FSDP2 with `torchrun` alone is every process a worker, of a job for
+its shard.
 
 | file | job |
 |---|---|
@@ -15,7 +16,10 @@ only worker, and the other processes are followers. Under FSDP2 every process is
 | `steps` | the part of `step` and `finish` that every process runs |
 | `worker` | the rounds, in a process that is a worker |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
-| `edit_observer` | observes the optimizers, and reports loaded weights to the worker |
+| `requests` | lets the leader have a function run in all processes of its replica, during a call |
+| `gathered` | shows the leader's worker whole tensors of a sharded model |
+| `process_edits` | observes the optimizers, and finds edits of this process's tensors |
+| `edit_observer` | reports loaded weights to the worker, and equalizes edited frozen parameters |
 | `round_facts` | the small table that each round carries |
 | `checkpoint_check` | warns if some replicas have not saved their part of a checkpoint |
 | `collectives` | warns of a script's frequent collectives between replicas |

@@ -16,9 +16,8 @@ from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
-from kvstore.bindings.torch.local_steps.edit_observer import EditObserver
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.layout import Layout, has_job
+from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica import Replica
@@ -142,10 +141,12 @@ class LocalSteps:
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         check_left_alone(self._parameters, ddps)
         layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
-        if balance and layout.sharded:
-            raise refused("balance", balance, "False for a sharded model, whose shards must take the same steps")
-        if round_deadline is not None and layout.sharded:
-            raise refused("round_deadline", round_deadline, "None for a sharded model, whose shards must stay in step")
+        if layout.job_per_shard:
+            reason = f"for a sharded model under torchrun alone, whose shards must take the same steps; or {USE_LAUNCH}"
+            if balance:
+                raise refused("balance", balance, f"False {reason}")
+            if round_deadline is not None:
+                raise refused("round_deadline", round_deadline, f"None {reason}")
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
@@ -155,16 +156,15 @@ class LocalSteps:
         self._link = WorkerLink(layout, self._parameters)
         with self._link.call():
             if layout.store is not None:
-                worker = Worker(layout.store, self._parameters, self._optimizers, settings, sync_frozen)
-                self._link.connect(worker, EditObserver(worker, self._parameters, self._optimizers, detect_edits))
+                parameters = self._link.worker_parameters
+                self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, sync_frozen)
+        self._link.observe(self._optimizers, detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
         self._view: StoreView | None = None
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
-            self._view = StoreView(
-                layout, self._link, name, self._checkpoints.before_store_save, self._after_store_load
-            )
+            self._view = StoreView(layout, self._link, name, self._after_store_load)
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
 
     @staticmethod
@@ -208,7 +208,7 @@ class LocalSteps:
         return dict(self._parameters.excluded)
 
     def stats(self) -> dict[str, Any]:
-        """Return cumulative counters of this replica, or of this shard of a sharded model. Not a collective.
+        """Return cumulative counters of this replica, or of this shard if each has its own job. Not a collective.
 
         Returns:
             {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the

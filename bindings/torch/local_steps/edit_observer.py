@@ -1,75 +1,80 @@
 """Acts on the script's edits of the model, in a process that is a worker.
 
-It observes the inner optimizers, and does only what a script could do itself: it calls `set_weights` for weights that
-were loaded, and equalizes frozen parameters that all workers have edited. The worker and its rounds know nothing of it.
+It does only what a script could do itself: it calls `set_weights` for weights that were loaded, and equalizes frozen
+parameters that all workers have edited. The worker and its rounds know nothing of it.
+
+`ProcessEdits` finds the edits. In a sharded model each process examines its own shards, and a parameter counts as
+edited if any of them is.
 """
 
 from __future__ import annotations
 
-import logging
 import zlib
+from collections.abc import Callable
+from typing import Any
 
-from kvstore.bindings.torch.edits import Edits, FrozenEdits
-from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
+from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.round_facts import Fact
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.parameters import Change, Parameters
 from kvstore.errors import ConfigError
-from torch.optim import Optimizer
+from kvstore.store import KVStore
 
-log = logging.getLogger("kvstore")
-
-UNOBSERVED_FROM = 3
-"""From this many calls of `LocalSteps.step` since a given optimizer's step, another optimizer may be training."""
-WARN_FROM = 30
-"""The same count for a warning. A GradScaler skips fewer steps while it searches for its scale."""
 _ABSTAINS = -1
 """In place of the checksum in `Fact.FROZEN_EDIT`."""
 
 
-class EditObserver:
-    """PyTorch calls `before_step` and `after_step`. `LocalSteps` calls the rest, around its calls of the worker."""
+def watches_frozen(store: KVStore) -> bool:
+    """Whether this worker reports edits of frozen parameters.
 
-    def __init__(self, worker: Worker, parameters: Parameters, optimizers: InnerOptimizers, enabled: bool) -> None:
-        """`enabled` is `detect_edits`. If it is False, no weight is read."""
+    To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like a new
+    edit. So it reports none, and follows the others.
+    """
+    return store.num_workers > 1 and not store.replaces
+
+
+def serve_leader(edits: ProcessEdits, gathered: GatheredParameters) -> None:
+    """Let the leader's `EditObserver` reach this process's shards. Every process of the replica calls it."""
+    gathered.requests.add("edits", lambda method, *arguments: getattr(edits, method)(*arguments))
+    gathered.requests.add("forget loaded", gathered.forget_loaded)
+
+
+class EditObserver:
+    """`LocalSteps` calls it around the methods of the worker, within a `WorkerLink.call`."""
+
+    def __init__(
+        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, gathered: GatheredParameters | None
+    ) -> None:
+        """`gathered` is None unless the worker acts for a sharded model."""
         self._worker = worker
         self._parameters = parameters
-        self._optimizers = optimizers
-        self._edits = Edits(parameters, resumed=bool(worker.kvstore.joined_at), enabled=enabled)
-        self._frozen = _FrozenObserver(worker, parameters, enabled)
-        self._steps_since_optimizer = 0
-        self._warned_of_untracked = False
-        self._warns_of_unobserved = enabled
-        optimizers.observe(self)
+        self._edits = edits
+        self._gathered = gathered
+        self._frozen = _FrozenObserver(worker, parameters, edits, self._in_every_shard)
         # The script may call the store's own `save` and `load`, which bypass `LocalSteps`.
         worker.register_state_dict_pre_hook(self.detect)
         worker.kvstore.checkpoints.after_load(self.after_load)
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        """Followers have no hooks, so this must not communicate. `Worker.set_weights` does not."""
-        if self._parameters.names_in(optimizer):
-            self._steps_since_optimizer = 0
-        self._edits.before_step(optimizer)
-        self._report_updates()
-
-    def after_step(self, optimizer: Optimizer) -> None:
-        self._edits.after_step(optimizer)
-
-    def count_local_step(self) -> None:
-        self._steps_since_optimizer += 1
-        self._warn_of_unobserved_optimizer()
-        self._warn_of_untracked_parameters()
-
     def detect(self) -> None:
         """Report weights that were loaded or reinitialized since the last optimizer step."""
-        if self._optimizers.are_given and self._steps_since_optimizer >= UNOBSERVED_FROM:
-            return  # another optimizer's progress would look like an edit, and rank 0's would replace the mean
-        self._edits.detect(self._edits.optimized())
-        self._report_updates()
+        self._in_every_shard(self._edits.detect)
+        self.report_loaded_shards()
 
     def accept(self) -> None:
         """Take all changes since `detect` as known, because the library has made them."""
-        self._edits.accept(self._parameters.tensors)
+        self._in_every_shard(self._edits.accept)
+
+    def report_loaded_shards(self) -> None:
+        """Pass on the edits that processes have found in their shards. Those of a whole model are passed on at once."""
+        gathered = self._gathered
+        if gathered is None or not gathered.requests.are_served:
+            return
+        gathered.scatter(self._worker.take_written())
+        with gathered.loaded() as names:
+            if names:
+                self._worker.set_weights(names)
+                self._worker.take_written()  # the shards have these values already, or have been trained since
 
     def before_round(self) -> None:
         self.detect()
@@ -79,7 +84,7 @@ class EditObserver:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
         self.accept()
         if self._worker.steps % self._worker.sync_every == 0:
-            self._edits.end_window()
+            self._in_every_shard(self._edits.end_window)
         self._frozen.after_round()
 
     def after_equalize(self) -> None:
@@ -87,61 +92,50 @@ class EditObserver:
         self.detect()  # this worker may have received weights that rank 0 had loaded
 
     def after_rebind(self, change: Change) -> None:
-        self._edits.accept(change.defined)
-        self._edits.detect(change.replaced)
-        self._report_updates()
+        self._forget_loaded_shards([*change.defined, *change.removed])
+        self._in_every_shard(self._edits.after_rebind, list(change.defined), list(change.replaced))
+        self.report_loaded_shards()
         self._frozen.accept(list(change.frozen))
 
     def expect_load(self) -> None:
         """The script is about to restore weights on purpose, so a resumed job must not undo that."""
-        self._edits.trust_next_edit()
+        self._in_every_shard(self._edits.trust_next_edit)
+        self._forget_loaded_shards(list(self._parameters.tensors))
+        if self._gathered is not None:
+            self._gathered.next_step_reads = True
 
     def after_load(self, *_: object) -> None:
         """The worker knows the current weights already."""
         self.expect_load()
         self.accept()
 
-    def _report_updates(self) -> None:
-        updated = self._edits.take()
-        if updated:
-            self._worker.set_weights(updated)
+    def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
+        """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results."""
+        gathered = self._gathered
+        if gathered is None:
+            return [method(*arguments)]
+        if not gathered.requests.are_served:  # in `LocalSteps.state_dict`, which is no collective
+            return []
+        gathered.scatter(self._worker.take_written())
+        return gathered.requests.run("edits", method.__name__, *arguments)
 
-    def _warn_of_unobserved_optimizer(self) -> None:
-        if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
-            return
-        self._warns_of_unobserved = False
-        log.warning(
-            "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "
-            "go unnoticed. Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass "
-            "detect_edits=False",
-            self._steps_since_optimizer,
-        )
-
-    def _warn_of_untracked_parameters(self) -> None:
-        untracked = [tensor for tensor in self._edits.untracked if id(tensor) not in self._parameters.names]
-        if not untracked or self._warned_of_untracked:
-            return
-        self._warned_of_untracked = True
-        log.warning(
-            "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
-            "between ranks. If the ranks share them, call local.rebind(model) on every rank. If each rank has its "
-            "own, create LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
-            len(untracked),
-            tuple(untracked[0].shape),
-        )
+    def _forget_loaded_shards(self, names: list[str]) -> None:
+        if self._gathered is not None and self._gathered.requests.are_served:
+            self._gathered.requests.run("forget loaded", names)
 
 
 class _FrozenObserver:
     """Equalizing is a collective, so a worker that has edited frozen parameters first learns whether all have."""
 
-    def __init__(self, worker: Worker, parameters: Parameters, enabled: bool) -> None:
+    def __init__(
+        self, worker: Worker, parameters: Parameters, edits: ProcessEdits, in_every_shard: Callable[..., list[Any]]
+    ) -> None:
         self._worker = worker
         self._frozen = parameters.frozen
-        # To a worker that has joined later, a parameter that changes all the time, such as an EMA teacher's, looks like
-        # a new edit. So it reports none, and follows the others.
+        self._edits = edits
+        self._in_every_shard = in_every_shard
         self._abstains = worker.kvstore.replaces
-        enabled = enabled and worker.kvstore.num_workers > 1 and not self._abstains
-        self._edits = FrozenEdits(parameters.frozen, enabled, parameters)
+        """See `watches_frozen`."""
         self._edited: list[str] = []
         """The edit that the rounds carry."""
         self._forget_edit()
@@ -149,7 +143,8 @@ class _FrozenObserver:
     def before_round(self) -> None:
         if self._edited:
             return
-        self._edited = list(self._edits.changed(self._frozen))
+        edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
+        self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
             self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
 
@@ -176,7 +171,7 @@ class _FrozenObserver:
 
     def accept(self, names: list[str]) -> None:
         """Note that all workers have the same values of these tensors."""
-        self._edits.accept({name: self._frozen[name] for name in names})
+        self._in_every_shard(self._edits.accept_frozen, names)
         if self._edited and set(names) >= set(self._edited):
             self._forget_edit()
 

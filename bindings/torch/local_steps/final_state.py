@@ -10,6 +10,7 @@ import torch
 from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.parameters import Parameters, has_elements
 from kvstore.errors import OperationTimeoutError
 from kvstore.store import KVStore
@@ -56,6 +57,8 @@ class FinalState:
         """A fingerprint is cheap, but its rounding depends on the device. So only this process compares it."""
         if self._store.num_workers == 1:
             return {}
+        if isinstance(self._parameters, GatheredParameters):
+            return self._parameters.frozen_checksums()
         checksums = {}
         for name, tensor in self._parameters.frozen.items():
             if isinstance(tensor, torch.nn.Parameter) and has_elements(tensor):

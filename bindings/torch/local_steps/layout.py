@@ -8,7 +8,8 @@
 | FSDP2 | the meshes | all processes, in one job for each position in the mesh |
 
 A job that exists already dictates its workers. Either each is a whole process group, as under `kvstore-server launch
--- torchrun`, or each process is one. Then processes that share a DDP send the same pseudo-gradient.
+-- torchrun`, or each process is one. A whole process group is one replica under DDP and FSDP2 alike, and its first
+process is the worker. If each process is a worker, those that share a DDP send the same pseudo-gradient.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 from kvstore import joined, store_name
+from kvstore.bindings.torch.launched import worker_name
 from kvstore.bindings.torch.local_steps import wrappers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.parameters import Parameters, refused
@@ -35,13 +37,15 @@ from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError, ConfigError
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.adapters import find_adapter
-from kvstore.launchers.guard import REMOTE_MARK
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")
+
+USE_LAUNCH = "start each machine's `torchrun --standalone` with `gradkv launch` or `gradkv join`"
+"""The remedy for all that a job per shard cannot do."""
 
 _SEPARATE_STORES: list[KVStore] = []
 """Keeps the stores of separate jobs open, so that the process stays in them."""
@@ -77,6 +81,8 @@ class Layout:
     index, count: the number of its replica, and how many there are.
     rank, processes: its number among the processes of all replicas, and how many there are.
     nested: whether its process group is one worker of the job.
+    gathers_shards: whether the model is sharded over the replica, and the leader exchanges all of it.
+    job_per_shard: whether the model is sharded over the replica, and each process exchanges its shard.
     """
 
     def __init__(self, parameters: Parameters, ddps: list[Any], kvstore: Store, replica_size: int | None) -> None:
@@ -88,7 +94,7 @@ class Layout:
         """
         self.store: KVStore | None = None
         self.replica = Replica()
-        self.sharded = self.nested = False
+        self.nested = self.gathers_shards = self.job_per_shard = False
         self._replica_size = replica_size
         self._replicas: list[list[int]] = []
         """The groups to which a DDP over all processes is narrowed; empty if it is left alone."""
@@ -108,7 +114,12 @@ class Layout:
         if self.processes == 1:
             self._join_as_worker(kvstore)
         elif _job_exists(kvstore, self.processes):
-            self._join_existing(kvstore, ddps, shards)
+            if wrappers.is_split(parameters) and _is_one_worker(self.processes):
+                wrappers.check_sharded_over_all(parameters)
+                self.gathers_shards = True
+                self._join_nested(kvstore, dist.group.WORLD)
+            else:
+                self._join_existing(kvstore, ddps, shards)
         else:
             self._start(str(kvstore), ddps, shards)
         self._narrow(ddps)
@@ -127,11 +138,12 @@ class Layout:
 
     @property
     def has_followers(self) -> bool:
-        return self.replica.size > 1 and not self.sharded
+        return self.replica.size > 1 and not self.job_per_shard
 
     @property
     def shards(self) -> int:
-        return self.replica.size if self.sharded else 1
+        """The number of parts in which workers hold the model."""
+        return self.replica.size if self.job_per_shard else 1
 
     @property
     def worker_position(self) -> int:
@@ -174,10 +186,11 @@ class Layout:
         rank, size = self.rank, self.processes
         if len(shards) > 1:
             raise ConfigError(
-                "a sharded model needs one job for each shard, which LocalSteps starts itself: launch all processes "
-                "with torchrun, pass no store, and do not call kvstore.create before"
+                f"each of these {size} processes would be a worker of the job, but they hold shards of one model. "
+                "Launch all processes with torchrun, pass no store, and do not call kvstore.create before; or "
+                f"{USE_LAUNCH}"
             )
-        rendezvous = Rendezvous("LocalSteps", [node_name(), _worker_name()])
+        rendezvous = Rendezvous("LocalSteps", [node_name(), worker_name()])
         if rank == 0:  # it is a worker in any case, and the job should not wait for it
             self.store = open_store(kvstore)
         spanning = [ddp for ddp in ddps if len(wrappers.ranks_of(ddp)) == size]
@@ -194,15 +207,26 @@ class Layout:
                     [node for node, _ in rendezvous.values(range(size), _join_timeout())], self._replica_size
                 )
             return
+        self._join_nested(kvstore, spanning[0].process_group)
+
+    def _join_nested(self, kvstore: Store, device_group: Any) -> None:
+        """Make the process group one replica, with its first process as the worker."""
+        rank, size = self.rank, self.processes
         if self._replica_size not in (None, size):
             raise refused("replica_size", self._replica_size, f"None: these {size} processes are one worker of the job")
-        self.nested, self.replica = True, Replica([range(size)], spanning[0].process_group)
+        self.nested, self.replica = True, Replica([range(size)], device_group)
+        self.replica.run_on_all_ranks(partial(self._open_in_leader, kvstore))
         place = None if self.store is None else (self.store.rank, self.store.num_workers)
         self.index, self.count = self.replica.leader_value(place)
         self.rank, self.processes = self.index * size + rank, self.count * size
 
+    def _open_in_leader(self, kvstore: Store) -> None:
+        if self.replica.position == 0 and self.store is None:
+            self.store = open_store(kvstore)
+
     def _start(self, name: str, ddps: list[Any], shards: list[int]) -> None:
         rank, size, config = self.rank, self.processes, read_config(os.environ, ())
+        wrappers.check_has_replicas(shards)
         widest = max(ddps, key=lambda ddp: len(wrappers.ranks_of(ddp)), default=None)
         own = shards or ([rank] if widest is None else wrappers.ranks_of(widest))
         path = config.resume or config.snapshot_dir
@@ -216,8 +240,8 @@ class Layout:
             replicas = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
             if self._replica_size not in (None, len(own)):
                 raise refused("replica_size", self._replica_size, f"None: the model's group has {len(own)} processes")
-        self.sharded = len(shards) > 1
-        if self.sharded:
+        self.job_per_shard = len(shards) > 1
+        if self.job_per_shard:
             _check_sharded(replicas, config)
         elif len(replicas) == size or per_process_by_rank[0] or sum(map(len, replicas)) != size:
             self._replicas = split(nodes, self._replica_size)
@@ -233,7 +257,7 @@ class Layout:
 
     def _start_separate_job(self, name: str, config: Config) -> None:
         position, introduction = self.replica.position, introduce()
-        if position and not self.sharded:
+        if position and not self.job_per_shard:
             return
         settings = {"root_port": config.root_port and config.root_port + position}
         adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
@@ -283,10 +307,10 @@ def _job_exists(kvstore: Store, processes: int) -> bool:
     return launcher is not None and launcher.place.workers > processes
 
 
-def _worker_name() -> str | None:
-    """Return what identifies the worker that `kvstore-server` started. Its child processes inherit it."""
-    worker, remote = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
-    return f"{worker} {remote} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or remote else None
+def _is_one_worker(size: int) -> bool:
+    """Whether the launcher has started all processes of the process group as one worker. All of them call it."""
+    names = set(Rendezvous("LocalSteps", worker_name()).values(range(size), _join_timeout()))
+    return len(names) == 1 and None not in names
 
 
 def _join_timeout() -> float:
@@ -306,9 +330,11 @@ def _all_arrived(rendezvous: Rendezvous, size: int) -> bool:
 def _check_sharded(replicas: list[list[int]], config: Config) -> None:
     if len(set(map(len, replicas))) > 1:
         sizes = [len(ranks) for ranks in replicas]
-        raise ConfigError(f"the model is sharded over {sizes} processes: shard it the same way on every machine")
+        raise ConfigError(
+            f"the model is sharded over {sizes} processes: shard it the same way on every machine, or {USE_LAUNCH}"
+        )
     if config.snapshot_dir or config.resume:
         raise ConfigError(
-            "periodic checkpoints do not cover a sharded model: unset KVSTORE_CHECKPOINT_DIR and KVSTORE_RESUME, and "
-            "call local.save_checkpoint and local.load_checkpoint"
+            "under torchrun alone, periodic checkpoints do not cover a sharded model: unset KVSTORE_CHECKPOINT_DIR and "
+            f"KVSTORE_RESUME, and call local.save_checkpoint and local.load_checkpoint, or {USE_LAUNCH}"
         )

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
+from typing import cast
 
 import msgspec
 
-from kvstore.bindings.torch.local_steps.edit_observer import EditObserver
+from kvstore.bindings.torch.local_steps.edit_observer import EditObserver, serve_leader, watches_frozen
+from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.layout import Layout
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
+from kvstore.bindings.torch.local_steps.recovery import RECOVER_SHARDS, recover
+from kvstore.bindings.torch.local_steps.requests import Requests
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.errors import ClosedError
@@ -31,6 +38,7 @@ class WorkerLink:
                 worker.step()
 
     Afterwards all processes have their worker's `status` and the tensors that it wrote. An error is raised in all.
+    During the call, the followers answer the leader's `requests`.
     """
 
     edits: EditObserver
@@ -41,12 +49,38 @@ class WorkerLink:
         """None in a follower, and after `close`."""
         self.status = WorkerStatus()
         self.is_closed = False
+        self.requests = Requests(layout.replica)
+        self.process_edits: ProcessEdits | None = None
+        """None in a follower under DDP, which only has a copy of the leader's weights."""
         self._layout = layout
         self._parameters = parameters
+        self._gathered: GatheredParameters | None = None
+        if layout.gathers_shards:
+            self._gathered = GatheredParameters(parameters, layout.replica, self.requests)
 
-    def connect(self, worker: Worker, edits: EditObserver) -> None:
-        self.worker = worker
-        self.edits = edits
+    @property
+    def worker_parameters(self) -> Parameters:
+        """The model as the worker has to see it."""
+        return self._parameters if self._gathered is None else cast(Parameters, self._gathered)
+
+    def observe(self, optimizers: InnerOptimizers, detect_edits: bool) -> None:
+        """Begin to detect edits. Every process calls it after the call that has set `worker`."""
+        worker, gathered = self.worker, self._gathered
+        resumed = with_frozen = False
+        if worker is not None:
+            resumed, with_frozen = bool(worker.kvstore.joined_at), watches_frozen(worker.kvstore)
+        if gathered is not None:
+            resumed, with_frozen = self._layout.replica.leader_value((resumed, with_frozen))
+            edits = ProcessEdits(self._parameters, optimizers, gathered.note_loaded, detect_edits, resumed, with_frozen)
+            serve_leader(edits, gathered)
+            self.requests.add(RECOVER_SHARDS, partial(recover, self._parameters, optimizers))
+        elif worker is not None:
+            edits = ProcessEdits(self._parameters, optimizers, worker.set_weights, detect_edits, resumed, with_frozen)
+        else:
+            return
+        self.process_edits = edits
+        if worker is not None:
+            self.edits = EditObserver(worker, self._parameters, edits, gathered)
 
     @property
     def steps(self) -> int:
@@ -62,10 +96,12 @@ class WorkerLink:
         return self.status.syncs_next
 
     @contextmanager
-    def call(self) -> Iterator[Worker | None]:
+    def call(self, between_rounds: bool = False) -> Iterator[Worker | None]:
+        """`between_rounds`: the call is a step that neither begins nor ends a round."""
         self.check_open()
         try:
-            yield self.worker
+            with self.requests.during_call(), self._whole_tensors(between_rounds):
+                yield self.worker
         except Exception as error:
             self._share_outcome(error)  # a failed round counts as a step too
             raise
@@ -80,8 +116,28 @@ class WorkerLink:
     def close(self) -> None:
         if self.worker is not None:
             del self.edits  # it would keep the worker and its copy of the model alive
-        self.worker = None
+        self.worker = self.process_edits = None
+        self.requests.clear()
         self.is_closed = True
+
+    @contextmanager
+    def _whole_tensors(self, between_rounds: bool) -> Iterator[None]:
+        """Let the leader of a sharded model gather it, and afterwards scatter what the worker has written."""
+        gathered = self._gathered
+        if gathered is None or self._layout.is_follower:
+            yield
+            return
+        gathered.may_gather = gathered.next_step_reads or not between_rounds
+        if between_rounds:
+            gathered.next_step_reads = False
+        try:
+            yield
+        finally:
+            try:
+                if self.worker is not None:  # None if its constructor has failed
+                    gathered.scatter(self.worker.take_written())
+            finally:
+                gathered.release()
 
     def _share_outcome(self, error: Exception | None) -> Failure | None:
         """Return another process's failure, if there is one."""
@@ -98,7 +154,7 @@ class WorkerLink:
 
         if error is not None:
             own.failure = Failure.of(error)
-        outcomes: list[_Outcome] = list(replica.all_gather(own, "a call of LocalSteps", _Outcome).values())
+        outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
         of_worker = outcomes[self._layout.worker_position]
         self.status = of_worker.status
         if of_worker.written and self._layout.has_followers:

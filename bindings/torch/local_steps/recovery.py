@@ -5,12 +5,15 @@ from __future__ import annotations
 import logging
 
 import torch
+from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
 
 log = logging.getLogger("kvstore")
 
 RECOVERY = "The state of its inner optimizer is reset"
+RECOVER_SHARDS = "recover"
+"""The request by which the leader of a sharded model has `recover` called in every process."""
 
 
 def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
@@ -18,6 +21,9 @@ def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
 
     Finite state goes too: after a huge gradient, momentum would repeat the fault, and Adam would stall.
     """
+    if isinstance(parameters, GatheredParameters):
+        parameters.requests.run(RECOVER_SHARDS)
+        return
     for optimizer, parameter in optimizers.with_state(parameters):
         _reset_state(optimizer, parameter)
     if isinstance(parameters.source, torch.nn.Module):

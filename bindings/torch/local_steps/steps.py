@@ -16,7 +16,7 @@ from kvstore.bindings.torch.local_steps.recovery import recover
 from kvstore.bindings.torch.local_steps.samples import Samples, warn_if_elastic
 from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.worker import Worker
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.parameters import Parameters, is_sharded
 
 log = logging.getLogger("kvstore")
 
@@ -50,8 +50,8 @@ class ReplicaSteps:
             self.samples.count_step()
         if not self._has_stepped:
             self._before_first_step()
-        if link.worker is not None:
-            link.edits.count_local_step()
+        if link.process_edits is not None:
+            link.process_edits.count_local_step()
         steps_before = link.steps
         is_round = link.syncs_next
         self._watch.step(is_round)
@@ -63,8 +63,9 @@ class ReplicaSteps:
                     worker.step()
                     link.edits.after_round()
         else:
-            with link.call() as worker:
+            with link.call(between_rounds=True) as worker:
                 if worker is not None:
+                    link.edits.report_loaded_shards()
                     worker.step()
         self.schedules.after_local_step(steps_before)
 
@@ -100,25 +101,32 @@ class ReplicaSteps:
         try:
             if self._layout.has_followers:
                 self._average_within_replica()
-                self._checkpoints.before_round()
             with ExitStack() as stack:
                 if self.samples is not None:
                     stack.enter_context(self.samples.round(step))
                 yield stack.enter_context(self._link.call())
-            if self._layout.is_follower and self._link.status.times_left_out > times_left_out:
+            was_left_out = self._link.status.times_left_out > times_left_out
+            # The worker has recovered its own process, and those that hold its shards.
+            if was_left_out and self._layout.is_follower and not self._layout.gathers_shards:
                 recover(self._parameters, self._optimizers)
         finally:
             self.wait_seconds += time.monotonic() - began
 
     def _average_within_replica(self) -> None:
         """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""
+        copies = list(self._parameters.tensors.values())
+        if self._layout.gathers_shards:
+            copies = [tensor for tensor in copies if not is_sharded(tensor)]  # such as FSDP2's `ignored_params`
+        if not copies:
+            return
         with self._link.call() as worker:
             if worker is not None:
                 self._link.edits.detect()  # weights that only the leader has loaded are broadcast, not averaged
-        if not self._layout.replica.average_differing(self._parameters.tensors.values()):
+        if not self._layout.replica.average_differing(copies):
             return
-        if worker is not None:
-            self._link.edits.accept()
+        if self._link.process_edits is not None:
+            self._link.process_edits.accept()
         if self._layout.rank == 0 and not self._warned_of_averaging:
             self._warned_of_averaging = True
-            log.warning("DDP did not keep the weights of a replica equal, so they are averaged before each round")
+            text = "%s did not keep the weights of a replica equal, so they are averaged before each round"
+            log.warning(text, "FSDP2" if self._layout.gathers_shards else "DDP")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from os import PathLike, environ, fspath
 from typing import Any
 
@@ -35,13 +34,12 @@ class StoreView:
         layout: Layout,
         link: WorkerLink,
         name: str,
-        before_save: Callable[[], None],
         after_load: Callable[[], None],
     ) -> None:
         self._link = link
         self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
         self.workers = tuple(range(layout.processes))
-        self._layout, self._before_save, self._after_load = layout, before_save, after_load
+        self._layout, self._after_load = layout, after_load
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
@@ -69,7 +67,7 @@ class StoreView:
         """The store in which every process is a worker; `open_store` asks for it."""
         if self._layout.nested:
             raise ConfigError(
-                "the processes of this DDP model are one worker of the job, so they cannot exchange keys of their "
+                "the processes of this replica are one worker of the job, so they cannot exchange keys of their "
                 "own: use torch.distributed within the machine, and local.finish() to get one model"
             )
         return open_store(self.type)
@@ -85,14 +83,15 @@ class StoreView:
         self._layout.replica.run_on_all_ranks(self._store.barrier)
 
     def save(self, path: str | PathLike[str]) -> None:
-        """As `KVStore.save`. A sharded model has one set of files for each shard, PATH.shardN."""
+        """As `KVStore.save`. A job per shard has one set of files for each, PATH.shardN."""
         self._layout.replica.barrier("kvstore.save")
-        self._before_save()
-        self._layout.replica.run_on_all_ranks(partial(self._save_as_worker, path))
+        with self._link.call():
+            self._save_as_worker(path)
 
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
-        self._layout.replica.run_on_all_ranks(partial(self._load_as_worker, path))
+        with self._link.call():
+            self._load_as_worker(path)
         self._after_load()
 
     def __getattr__(self, name: str) -> Any:
@@ -120,4 +119,4 @@ class StoreView:
         self._store.load(self._file(path))
 
     def _file(self, path: str | PathLike[str]) -> str:
-        return fspath(path) + (f".shard{self._layout.replica.position}" if self._layout.sharded else "")
+        return fspath(path) + (f".shard{self._layout.replica.position}" if self._layout.job_per_shard else "")

@@ -121,7 +121,7 @@ def narrow(ddp: Any, group: Any) -> None:
 def sharding_ranks(parameters: Parameters) -> list[int]:
     """Return the ranks over which these parameters are sharded; none if they are ordinary tensors.
 
-    Raises ConfigError: FSDP1 manages them, or they are spread over all processes.
+    Raises ConfigError: FSDP1 manages them.
     """
     ranks: set[int] = set()
     independent = independent_shards(parameters.source)
@@ -130,12 +130,35 @@ def sharding_ranks(parameters: Parameters) -> list[int]:
             raise ConfigError(f"LocalSteps supports FSDP2, but not FullyShardedDataParallel (FSDP1). {_MESH_REMEDY}")
         if is_sharded(tensor):
             ranks.update(independent.get(id(tensor)) or tensor.device_mesh.mesh.flatten().tolist())
-    if len(ranks) > 1 and len(ranks) == dist.get_world_size():
-        raise ConfigError(
-            f"this model is sharded on a mesh of all {len(ranks)} processes (FSDP2 or HSDP), which communicate in "
-            f"every step, so LocalSteps would save nothing. Start all machines as one process group. {_MESH_REMEDY}"
-        )
     return sorted(ranks)
+
+
+def is_split(parameters: Parameters) -> bool:
+    """Whether some of the model's tensors, trained or frozen, are spread over several processes."""
+    tensors = parameters.tensors | parameters.frozen
+    return any(is_sharded(tensor) and tensor.device_mesh.size() > 1 for tensor in tensors.values())
+
+
+def check_has_replicas(shards: list[int]) -> None:
+    """Raise ConfigError if the result of `sharding_ranks` is all of a process group that spans the job."""
+    if len(shards) > 1 and len(shards) == dist.get_world_size():
+        raise ConfigError(
+            f"this model is sharded on a mesh of all {len(shards)} processes (FSDP2 or HSDP), which communicate in "
+            "every step, so LocalSteps would save nothing. If they are one machine, start its torchrun with `gradkv "
+            f"launch`. Otherwise start all machines as one process group. {_MESH_REMEDY}"
+        )
+
+
+def check_sharded_over_all(parameters: Parameters) -> None:
+    """Raise ConfigError unless every mesh of the model is the whole process group, which is one replica."""
+    size = dist.get_world_size()
+    for name, tensor in (parameters.tensors | parameters.frozen).items():
+        if is_sharded(tensor) and tensor.device_mesh.size() != size:
+            raise ConfigError(
+                f"{name!r} is sharded over {tensor.device_mesh.size()} of the {size} processes that are one worker of "
+                "the job, and so train one replica: shard it over all of them, or launch a worker for each mesh",
+                key=name,
+            )
 
 
 def reshard(model: object) -> None:

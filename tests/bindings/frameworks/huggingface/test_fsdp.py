@@ -9,13 +9,23 @@ pytest.importorskip("peft", reason="pip install '.[huggingface]' in a clone")
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
+from tests.bindings.torch.local_steps.test_sharded import launch
 
 JOB = Path(__file__).with_name("fsdp_job.py")
+LAUNCHED_JOB = Path(__file__).with_name("fsdp_launched_job.py")
 
 
 @scenarios_of(JOB)
 def test_two_machines_of_two_ranks(scenario, request, preloaded):
     assert_passes(request, JOB, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder, 4, 600), 4)
+
+
+@scenarios_of(LAUNCHED_JOB)
+def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded):
+    def start(arguments, folder):
+        launch(["-n", "2"], [*preloaded, *arguments], "fsdp2,fsdp3")
+
+    assert_passes(request, LAUNCHED_JOB, start, 5)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,14 @@
+"""Whether `gradkv launch` or `gradkv join` has started this process, or the `torchrun` above it, as one worker."""
+
+from __future__ import annotations
+
+import os
+
+from kvstore.config import ENVIRONMENT
+from kvstore.launchers.guard import REMOTE_MARK
+
+
+def worker_name() -> str | None:
+    """Return what identifies the worker that was started; None if none was. Its child processes inherit it."""
+    worker, remote = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
+    return f"{worker} {remote} {os.environ.get(ENVIRONMENT['local_rank'])}" if worker or remote else None

@@ -1,0 +1,217 @@
+"""Shows the leader's worker whole tensors of a model that is sharded over the replica.
+
+A tensor is gathered into the leader's host memory when the worker first asks for it within a call. At the end of that
+call it is scattered, if the worker has written it, and freed. It passes through each device alone, so a device needs
+room for one more parameter. Followers keep nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.requests import Requests
+from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements, is_sharded
+from torch import Tensor, nn
+
+
+class GatheredParameters:
+    """Takes the place of `Parameters` for the worker. Every process creates it, but only the leader uses it.
+
+    Attributes:
+        may_gather: False in a call that does not need the values of the trained parameters.
+        next_step_reads: whether the worker reads them in its next step, as it does in the first, and after a load.
+    """
+
+    def __init__(self, parameters: Parameters, replica: Replica, requests: Requests) -> None:
+        self.requests = requests
+        self.may_gather = True
+        self.next_step_reads = True
+        self._parameters = parameters
+        self._replica = replica
+        self._trained: dict[str, Tensor] | None = None
+        self._frozen: dict[str, Tensor] = {}
+        self._received: dict[str, Tensor] = {}
+        """The result of the request that is running."""
+        self._loaded: dict[str, Tensor] = {}
+        """Copies of this process's shards from before the optimizer step that followed an edit."""
+        requests.add("gather", self._gather_own)
+        requests.add("scatter", self._scatter_own)
+        requests.add("loaded names", self._loaded_names)
+        requests.add("frozen checksums", self._checksum_own_frozen)
+
+    def __getattr__(self, name: str) -> Any:
+        """The module, the names and the excluded tensors are those of the model itself."""
+        return getattr(self._parameters, name)
+
+    @property
+    def tensors(self) -> dict[str, Tensor]:
+        """The trained parameters. If they cannot be gathered now, they have no values, so that reading one fails."""
+        if self._trained is not None:
+            return self._trained
+        trained = self._parameters.tensors
+        if not (self.may_gather and self.requests.are_served):
+            return {name: _placeholder(tensor) for name, tensor in trained.items()}
+        self._trained = self._gather(trained)
+        return self._trained
+
+    @property
+    def frozen(self) -> Mapping[str, Tensor]:
+        """The frozen parameters and the buffers. Listing their names gathers nothing."""
+        return _Frozen(self)
+
+    def frozen_names(self) -> Collection[str]:
+        return self._parameters.frozen.keys()
+
+    def frozen_tensor(self, name: str) -> Tensor:
+        """The worker asks for a frozen parameter only to equalize it, so it counts as written."""
+        tensor = self._parameters.frozen[name]
+        if not _is_gathered(tensor):
+            return tensor
+        if name not in self._frozen:
+            self._frozen |= self._gather([name])
+        return self._frozen[name]
+
+    def frozen_checksums(self) -> dict[str, int]:
+        """Return a number for each frozen parameter that changes with any of its shards. No shard is sent."""
+        self.scatter(())
+        by_process = self.requests.run("frozen checksums")
+        return {name: hash(tuple(checksums[name] for checksums in by_process)) for name in by_process[0]}
+
+    def scatter(self, written: Collection[str]) -> None:
+        """Give all processes their part of what the worker has written, and the leader's values of written buffers."""
+        frozen = self._parameters.frozen
+        names = list(self._frozen)
+        for name in written:
+            is_buffer = name in frozen and not _is_gathered(frozen[name])
+            if is_buffer or name in (self._trained or ()):
+                names.append(name)
+        try:
+            if names:
+                self.requests.run("scatter", names)
+        finally:
+            self._frozen = {}
+
+    def release(self) -> None:
+        """Free the whole tensors. Call it before the shards can change."""
+        self._trained = None
+        self._frozen = {}
+
+    def note_loaded(self, names: Iterable[str]) -> None:
+        """In any process: keep the current values of these shards for `loaded`. It does not communicate."""
+        for name in names:
+            self._loaded[name] = _local(self._parameters.tensors[name]).to("cpu", copy=True)
+
+    def forget_loaded(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._loaded.pop(name, None)
+
+    @contextmanager
+    def loaded(self) -> Iterator[list[str]]:
+        """Yield the parameters that any process has noted as loaded. Within the block, `tensors` has those values.
+
+        A shard in which its process has noticed no edit contributes its current values.
+        """
+        noted = set[str]().union(*self.requests.run("loaded names"))
+        names = [name for name in self._parameters.tensors if name in noted]
+        self._trained = self._gather(names, loaded=True) if names else None
+        try:
+            yield names
+        finally:
+            self._trained = None
+
+    def _gather(self, names: Iterable[str], loaded: bool = False) -> dict[str, Tensor]:
+        try:
+            self.requests.run("gather", list(names), loaded)
+            return self._received
+        finally:
+            self._received = {}
+
+    def _gather_own(self, names: list[str], loaded: bool) -> None:
+        for name in names:
+            tensor = self._own(name)
+            local = _local(tensor)
+            if loaded:
+                local = self._loaded.pop(name, local)
+            whole = _all_gather(tensor, local)
+            if self._replica.position == 0:
+                self._received[name] = nn.Parameter(whole.to("cpu", copy=True), tensor.requires_grad)
+
+    def _scatter_own(self, names: list[str]) -> None:
+        gathered = self._frozen | (self._trained or {})
+        for name in names:
+            tensor, whole = self._own(name), gathered.get(name)
+            if is_sharded(tensor):
+                self._scatter_shards(tensor, whole)
+                continue
+            if whole is not None:
+                tensor.detach().copy_(whole.detach())
+            self._replica.broadcast([tensor])
+
+    def _scatter_shards(self, tensor: Any, whole: Tensor | None) -> None:
+        from torch.distributed.tensor import DTensor, Replicate
+
+        mesh = tensor.device_mesh
+        if whole is None:
+            on_device = torch.empty(tensor.shape, dtype=tensor.dtype, device=mesh.device_type)
+        else:
+            on_device = whole.detach().to(mesh.device_type)
+        self._replica.broadcast([on_device])
+        replicated = DTensor.from_local(on_device, mesh, [Replicate()] * mesh.ndim, run_check=False)
+        as_stored(tensor).copy_(as_stored(replicated.redistribute(placements=tensor.placements)))
+
+    def _loaded_names(self) -> list[str]:
+        return list(self._loaded)
+
+    def _checksum_own_frozen(self) -> dict[str, int]:
+        return {name: checksum(tensor) for name, tensor in self._parameters.frozen.items() if _is_gathered(tensor)}
+
+    def _own(self, name: str) -> Tensor:
+        trained = self._parameters.tensors
+        return trained[name] if name in trained else self._parameters.frozen[name]
+
+
+class _Frozen(Mapping[str, Tensor]):
+    def __init__(self, gathered: GatheredParameters) -> None:
+        self._gathered = gathered
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._gathered.frozen_tensor(name)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._gathered.frozen_names()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._gathered.frozen_names())
+
+    def __len__(self) -> int:
+        return len(self._gathered.frozen_names())
+
+
+def _is_gathered(frozen: Tensor) -> bool:
+    """The worker gets the leader's own buffers, as under DDP."""
+    return has_elements(frozen) and (is_sharded(frozen) or isinstance(frozen, nn.Parameter))
+
+
+def _local(tensor: Any) -> Tensor:
+    return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
+
+
+def _all_gather(tensor: Any, local: Tensor) -> Tensor:
+    """Return the whole of `tensor`, with `local` as this process's part. That may have been offloaded to the host."""
+    if not is_sharded(tensor):
+        return local
+    from torch.distributed.tensor import DTensor
+
+    mesh = tensor.device_mesh
+    on_device = local.to(mesh.device_type)
+    shards = DTensor.from_local(on_device, mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
+    return shards.full_tensor()
+
+
+def _placeholder(tensor: Tensor) -> Tensor:
+    return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta", requires_grad=tensor.requires_grad)

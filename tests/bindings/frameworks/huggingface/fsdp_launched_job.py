@@ -1,0 +1,59 @@
+"""FSDP2 under the Trainer and accelerate, on machines that are workers of `gradkv launch` and differ in size."""
+
+import importlib
+import os
+import sys
+
+import torch
+from peft import LoraConfig, get_peft_model
+from probes import run_checks
+
+from kvstore.bindings.huggingface import LocalStepsCallback
+from tests.bindings.torch.local_steps.sharded_replicas import Machine
+
+
+def check_trainer_ends_with_one_model_and_resumes():
+    options = {"name": f"disk {machine.number}"}
+    trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), save_steps=fsdp.SAVED, **options)
+    trainer.train()
+    assert all(parameter.device_mesh.shape == (machine.size,) for parameter in trainer.model.parameters())
+    final = fsdp.flat(fsdp.whole(trainer.model))
+    machine.assert_same_on_all(final, "trainer")
+    assert not torch.equal(final, fsdp.flat(fsdp.language_model().state_dict()))
+    resumed = fsdp.trained(LocalStepsCallback(**fsdp.LOCAL), resume=f"disk {machine.number}/checkpoint-4", **options)
+    assert torch.equal(resumed, final)
+
+
+def check_lora_sends_only_the_adapters():
+    model = get_peft_model(fsdp.language_model(), LoraConfig(r=2, target_modules=["q_proj", "v_proj"]))
+    trainer = fsdp.trainer_for(LocalStepsCallback(**fsdp.LOCAL), model=model, name=f"lora {machine.number}")
+    trainer.args.logging_steps = fsdp.STEPS
+    trainer.train()
+    state = fsdp.whole(trainer.model)
+    machine.assert_same_on_all(fsdp.flat(state), "lora")
+    assert all(tensor.any() for name, tensor in state.items() if "lora_B" in name)
+    sent = sum(entry.get("gradkv/sent_bytes", 0) for entry in trainer.state.log_history)
+    assert 0 < sent <= 2 * sum(parameter.nbytes for parameter in model.parameters() if parameter.requires_grad)
+
+
+def check_accelerate_ends_with_one_model_and_resumes():
+    loop = fsdp.Loop(mesh=None).start("local")
+    before_finish = loop.run(0, fsdp.SAVED)
+    loop.accelerator.save_state(f"state {machine.number}")
+    final = loop.run(fsdp.SAVED, fsdp.STEPS)
+    machine.assert_same_on_all(final, "accelerate")
+    loop = fsdp.Loop(mesh=None).start("local")
+    loop.accelerator.load_state(f"state {machine.number}")
+    assert torch.equal(fsdp.flat(fsdp.whole(loop.model)), before_finish)
+    assert torch.equal(loop.run(fsdp.SAVED, fsdp.STEPS), final)
+
+
+if __name__ == "__main__":
+    machine = Machine(sys.argv[1], int(os.environ["DMLC_WORKER_ID"]))
+    os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(machine.position))
+    os.environ |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(machine.size))
+    fsdp = importlib.import_module("fsdp_job")  # it reads the rank
+    fsdp.allow_fsdp_on_cpus()
+    fsdp.crossing = list  # no process group spans machines
+    run_checks(globals())
+    machine.leave()
