@@ -80,6 +80,7 @@ A, B, C, D = NOISE.reshape(4, -1)
 def test_which_workers_are_identical(one, other, warns):
     warning = identical_batches_warning({0: published(*one)[0], 3: published(*other)[0]})
     assert warning.startswith("workers 0, 3 sent identical updates") == warns
+    assert ("share_data=True" in warning) == warns
 
 
 def test_fingerprints_of_different_lengths_do_not_match():
