@@ -17,6 +17,7 @@ from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.lightning.progress import JobProgress, batch_steps
 from kvstore.bindings.lightning.stopping import StopVote, check_same_end, early_stopper
 from kvstore.bindings.torch.checkpoint.gather import equalize
+from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.parameters import refused
@@ -185,6 +186,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         cycle, local = self._cycle, self._cycle.local
         loaded, self._loaded = self._loaded, None
         restored_state = OptimizerState(trainer)
+        positions = [stateful.last_epoch for stateful in filter(is_schedule, _stateful_objects(trainer))]
         initial_state, self._initial_state = self._initial_state or restored_state, None
         if initial_state is not restored_state:
             initial_state.restore()
@@ -193,8 +195,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
 
         if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
-            step = trainer.global_step // batch_steps(trainer)
-            is_at_jobs_step = local.group_spans_replicas or local.first_replica_value(step, "the step") == step
+            step = own_step = trainer.global_step // batch_steps(trainer)
+            if not local.group_spans_replicas:
+                step, positions = local.first_replica_value([step, positions], "the checkpoint's step")
+            is_at_jobs_step = step == own_step
             if is_at_jobs_step:
                 restored_state.restore()
             # A checkpoint without our state restarts the count of rounds, unless the job's step is all that is shared.
@@ -202,6 +206,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             cycle.restore_dict(None if loaded is None else loaded["state"], step if needs_step else 0)
             if not is_at_jobs_step:  # the optimizers have the first replica's rates now, and the schedulers do not
                 initial_state.restore_schedules()
+                local.schedules.adopt(positions)
         else:
             is_at_jobs_step = loaded is None and local.steps == 0
 

@@ -33,6 +33,9 @@ class Net(pl.LightningModule):
         row = {"step": step, "epoch": self.current_epoch, "samples": numbers.tolist()}
         report["steps"].append(row | {"lr": optimizer.param_groups[0]["lr"]})
         self.play_part(step)
+        return self.loss(numbers)
+
+    def loss(self, numbers):
         return self.layer(torch.sin(numbers[:, None] * torch.arange(8.0))).square().mean()
 
     def play_part(self, step):
@@ -63,6 +66,28 @@ class Net(pl.LightningModule):
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
+class Manual(Net):
+    """Has two optimizers, and steps a scheduler itself after each epoch."""
+
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+
+    def training_step(self, numbers):
+        assert self.global_step == 2 * callback.local.steps
+        report["steps"].append({"step": callback.local.steps, "lr": self.optimizers()[0].param_groups[0]["lr"]})
+        self.manual_backward(self.loss(numbers))
+        for optimizer in self.optimizers():
+            optimizer.step()
+            optimizer.zero_grad()
+        if self.trainer.is_last_batch:
+            self.lr_schedulers().step()
+
+    def configure_optimizers(self):
+        optimizers = [torch.optim.AdamW([parameter], 0.01) for parameter in self.parameters()]
+        return optimizers, [torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.5)]
+
+
 warnings.simplefilter("ignore")
 HOME.mkdir(exist_ok=True)
 callback = LocalStepsCallback(SYNC_EVERY, **OPTIONS.get("callback", {}))
@@ -72,11 +97,14 @@ saver = pl.callbacks.ModelCheckpoint(
 callbacks = [callback, saver]
 if "improves" in OPTIONS:
     callbacks.append(pl.callbacks.EarlyStopping("score", patience=1))
+if OPTIONS.get("averages"):
+    callbacks.append(pl.callbacks.WeightAveraging())
 trainer = pl.Trainer(
     accelerator="cpu", devices=int(os.environ.get("LOCAL_WORLD_SIZE", 1)), callbacks=callbacks, logger=False,
     enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0, **OPTIONS["trainer"],
 )  # fmt: skip
 loader = torch.utils.data.DataLoader(range(SIZE), batch_size=4, shuffle=True)
-trainer.fit(net := Net(), loader, [0], ckpt_path=OPTIONS.get("ckpt_path"))
+net = Manual() if OPTIONS.get("manual") else Net()
+trainer.fit(net, loader, [0], ckpt_path=OPTIONS.get("ckpt_path"))
 report |= {"end": [trainer.current_epoch, trainer.global_step], "weights": net.layer.weight.tolist()}
 (HOME / f"rank{trainer.global_rank}.json").write_text(json.dumps(report))

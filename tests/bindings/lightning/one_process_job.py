@@ -39,7 +39,7 @@ def fit(callback, **options):
 
 def check_one_device_trains_unchanged_with_a_warning():
     plain = fit(None, devices=1)
-    for callback in (CompressionCallback(), LocalStepsCallback(2)):
+    for callback in (CompressionCallback(), LocalStepsCallback(2), LocalStepsCallback(2, share_data=True)):
         with warns("training runs in a single process"):
             assert torch.equal(fit(callback, devices=1), plain)
         with mock.patch.dict("os.environ", DMLC_NUM_WORKER="2"), pytest.raises(ConfigError, match="one of 2 workers"):

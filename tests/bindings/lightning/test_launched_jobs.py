@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.command.remote import GRADKV, TOKEN, Commands
+from tests.server.command.remote import GRADKV, TOKEN, Commands, reserved_port
 
 pytestmark = [
     pytest.mark.processes,
@@ -31,12 +31,18 @@ class Job:
         return [*self.python, *torchrun.split(), str(processes), *script]
 
     def launch(self, flags, processes, **options):
-        launch = [*GRADKV, "launch", "--dashboard", "off", *flags.split()]
+        port = self.commands.enter_context(reserved_port())
+        launch = [*GRADKV, "launch", "--dashboard", "off", "--host", f"127.0.0.1:{port}", *flags.split()]
         self.launcher = self.commands.start(*launch, "--", *self.script("first", processes, options))
         self.token = self.launcher.expect(TOKEN)[0]
 
     def join(self, processes, **options):
         self.joiner = self.commands.start(*GRADKV, "join", self.token, "--", *self.script("other", processes, options))
+
+    def fail(self):
+        """The launcher's exit code is that of whichever process fails first."""
+        printed = self.launcher.process.stdout.read()
+        assert self.launcher.process.wait() > 0, printed
 
     def finish(self):
         """Return the reports of both machines, whose processes must have ended with one model at one step."""
@@ -130,13 +136,25 @@ def test_the_first_machines_checkpoint_decides_where_all_resume(job):
     assert other["first_optimizer_step"] == 0
 
 
+def test_manual_optimization_and_weight_averaging_resume_on_a_machine_without_a_checkpoint(job):
+    options = {"manual": True, "averages": True, "trainer": {"max_epochs": 2}}
+    job.launch(TWO, 1, **options)
+    job.join(1, **options)
+    job.finish()
+    job.launch(TWO, 1, ckpt_path="first/60.ckpt", **options)
+    job.join(1, **options)
+    (first,), (other,) = job.finish()
+    assert by_step(other, "lr") == by_step(first, "lr") == dict.fromkeys(range(30, 60), 0.005)
+
+
 @pytest.mark.parametrize("share_data", [True, False])
 def test_a_periodic_checkpoint_resumes(job, share_data):
     options = {"callback": {"share_data": share_data}, "trainer": {"max_steps": 40}}
     flags = f"{TWO} --checkpoint-dir saved --checkpoint-every 1"
     job.launch(flags, 1, fails_at=25, **options)
     job.join(1, **options)
-    job.launcher.finish(1)
+    job.launcher.expect("RuntimeError: pre-empted")
+    job.fail()
     job.joiner.process.terminate()
     job.joiner.process.wait()
 
@@ -168,9 +186,15 @@ def test_replicas_may_take_different_numbers_of_steps(job, setting):
     assert first["end"][0] == other[0]["end"][0] == 3
 
 
+def test_early_stopping_is_refused_where_a_worker_could_miss_the_vote(job):
+    job.launch("-n 1 --max-workers 2", 1, improves=True, callback={"delay": 1}, trainer={"max_steps": 5})
+    job.launcher.expect("EarlyStopping decides on each machine, and with delay in a job that workers can join")
+    job.fail()
+
+
 def test_epochs_of_different_lengths_are_refused(job):
     job.launch(TWO, 1, trainer={"max_epochs": 1})
     job.join(2, trainer={"max_epochs": 1})
     job.launcher.expect("would stop at step 30, .* pass share_data=True")
-    job.launcher.finish(1)
+    job.fail()
     assert not Path("started").exists()
