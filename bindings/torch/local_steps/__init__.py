@@ -27,6 +27,7 @@ its shard.
 | `recovery` | resets optimizers and buffers after a replica was left out of a round |
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
+| `stream`, `stream_checks` | read the shards of a stream; refuse one whose shards do not partition it |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
 

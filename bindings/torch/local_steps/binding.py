@@ -26,6 +26,7 @@ from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, check_loader, check_schedulers
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
+from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
@@ -34,6 +35,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
 from kvstore.local_steps.settings import OUTLIER_FACTOR
 from kvstore.store import KVStore
@@ -153,6 +155,7 @@ class LocalSteps:
         if sync_frozen is None:
             sync_frozen = self.group_spans_replicas
         self._delay, self._balance = delay, balance
+        self._has_deadline = round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
         with self._link.call():
             if layout.store is not None:
@@ -292,7 +295,8 @@ class LocalSteps:
 
         Args:
             loader: a loader over the whole dataset. Its batch size may differ between replicas. A seeded shuffle
-                replaces its sampler, and all batches are full.
+                replaces its sampler, and all batches are full. An `IterableDataset` needs `steps`, an attribute
+                `num_shards` and a method `shard(num_shards, index)`. It is read in this process.
             epochs, steps: give one. With `epochs`, each pass over the result is one epoch of the job, however many
                 steps that takes. With `steps`, one pass lasts until that step.
             scheduler: those that step with each optimizer step. They are registered as by `register_state`, with
@@ -307,20 +311,23 @@ class LocalSteps:
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
         schedulers = check_schedulers(scheduler)
-        size, batch_size = check_loader(loader)
+        data, batch_size = check_loader(loader, settings, self._has_deadline)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
         per_step = batch_size * settings.accumulation_steps
-        samples = self.share_samples(size, settings.seed, per_step, settings)
+        samples = self.share_samples(data, settings.seed, per_step, settings)
         shared = SharedLoader(loader, settings, samples, self._link)
         for one in schedulers:
             self.register_missing_state(one.optimizer, one)
             self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
         return shared
 
-    def share_samples(self, size: int, seed: int, per_step: int, settings: DataSettings | None = None) -> Samples:
-        """Let the rounds divide a dataset among the replicas. Scripts use `share_data` or `ElasticSampler`."""
+    def share_samples(
+        self, data: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
+    ) -> Samples:
+        """Let the rounds divide a stream, or so many samples. Scripts use `share_data` or `ElasticSampler`."""
+        size, seed = (data.size, data.seed) if isinstance(data, Stream) else (data, seed)
         replica = self._layout.replica
-        replica.check_settings("ElasticSampler", {"len(dataset)": size, "seed": seed, "samples_per_step": per_step})
+        replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": per_step})
         ledger = None
         with self._link.call() as worker:
             if worker is not None and replica.position == 0:
@@ -330,7 +337,10 @@ class LocalSteps:
                     planner = Planner(settings.epochs, settings.steps, worker.sync_every, int(self._delay))
                     ledger.step = worker.steps
                     ledger.start_planning(planner, per_step * replica.size * worker.sync_every, bool(self._balance))
-        self._steps.samples = Samples(replica, self._link, ledger, per_step)
+        if isinstance(data, Stream):
+            self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, data)
+        else:
+            self._steps.samples = Samples(replica, self._link, ledger, per_step)
         return self._steps.samples
 
     def step(self) -> None:

@@ -29,6 +29,8 @@ MAX_GROWING_STEPS = 20
 class Samples:
     """`ledger` is None in all processes but the leader."""
 
+    _reader_type: type[Reader] = Reader
+
     def __init__(self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int) -> None:
         self._replica, self._link, self._ledger, self._per_step = replica, link, ledger, per_step
         self._lead = 0
@@ -49,14 +51,24 @@ class Samples:
         assert self._reader.ledger.plan is not None
         return self._reader.ledger.plan
 
+    @property
+    def epochs_trained(self) -> float:
+        """It exists under `LocalSteps.share_data`."""
+        self._notice_store_load()
+        return self._reader.ledger.epochs_at(self._link.steps)
+
     def indices(self) -> Iterator[int]:
-        """Yield indices without end. What an earlier iterator has prefetched comes first."""
+        for place in self._places():
+            yield self._reader.index(place)
+
+    def _places(self) -> Iterator[int]:
+        """Yield this process's places in the reader's draws, without end. What was prefetched earlier comes first."""
         self._notice_store_load()
         self._lead = self._last_lead = 0
         self._iterator = token = object()
         while self._iterator is token:
             self._lead += 1
-            yield self._reader.index((self._lead - 1) * self._replica.size + self._replica.position)
+            yield (self._lead - 1) * self._replica.size + self._replica.position
             self._notice_store_load()
         raise ConfigError(
             "this iterator of ElasticSampler is out of date, because a newer one exists or a checkpoint was loaded: "
@@ -76,7 +88,7 @@ class Samples:
                 "it returns"
             )
         self._lead = self._last_lead = lead
-        self._reader.draw_until(self._per_step * self._replica.size)
+        self._draw_until(self._per_step * self._replica.size)
         self._reader.train(self._per_step * self._replica.size)
 
     @contextmanager
@@ -84,7 +96,7 @@ class Samples:
         """Enclose the round at this step. Before it, the leader's reader has to cover what any process prefetched."""
         if self._ledger is not None:
             self._ledger.step = step
-        self._reader.draw_until(max(self._replica.run_on_all_ranks(lambda: self._lead)) * self._replica.size)
+        self._draw_until(max(self._replica.run_on_all_ranks(lambda: self._lead)) * self._replica.size)
         try:
             yield
         except Exception:  # it has reached all processes, and training may continue
@@ -99,6 +111,9 @@ class Samples:
             self._ledger.plan_start()
         self._copy_from_leader()
 
+    def _draw_until(self, count: int) -> None:
+        self._reader.draw_until(count)
+
     def _notice_store_load(self) -> None:
         """In a replica of one process, the script may call the store's own `load`, which bypasses the binding."""
         if self._replica.size == 1 and self._ledger is not None and self._ledger.reader is not self._reader:
@@ -110,7 +125,7 @@ class Samples:
         if self._replica.size > 1:
             text = self._replica.leader_value(self._ledger and msgspec.json.encode(self._reader).decode())
             if self._ledger is None:
-                self._reader = msgspec.json.decode(text, type=Reader)
+                self._reader = msgspec.json.decode(text, type=self._reader_type)
 
 
 def warn_if_elastic(store: KVStore) -> None:

@@ -12,6 +12,7 @@ from msgspec import Meta
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.samples import Samples
+from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
 from kvstore.validation import convert_value, wrong_parameter
 from torch.utils.data import (
     BatchSampler,
@@ -80,14 +81,16 @@ class SharedLoader:
         self._settings = settings
         self._samples = samples
         self._link = link
-        self._size = len(loader.dataset)
-        options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
-        self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
+        if isinstance(samples, StreamSamples):
+            self._loader = samples.loader_like(loader)
+        else:
+            options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
+            self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
 
     @property
     def epoch(self) -> float:
-        """The number of epochs that the job has trained so far, such as 1.25."""
-        return self._samples.plan.samples_at(self._link.steps) / self._size
+        """The number of epochs that the job has trained so far, such as 1.25. A stream's counts whole shards."""
+        return self._samples.epochs_trained
 
     @property
     def total_steps(self) -> int:
@@ -155,15 +158,24 @@ class _Indices:
         return self._samples.indices()
 
 
-def check_loader(loader: Any) -> tuple[int, int]:
-    """Return the length of the dataset and the batch size. Raises ParameterError if sharing would change the data."""
+def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tuple[int | Stream, int]:
+    """Return the length of the dataset, or else its stream, and the batch size.
+
+    Raises ParameterError if sharing would change the data.
+    """
     if not isinstance(loader, DataLoader):
         raise wrong_parameter(_OWNER, "loader", type(loader).__name__, "a torch.utils.data.DataLoader")
-    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
-        raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, "a dataset with a length")
     if loader.batch_size is None or type(loader.batch_sampler) is not BatchSampler:
         allowed = "None: give the loader a batch_size, since the job decides which samples form a batch"
         raise wrong_parameter(_OWNER, "loader.batch_sampler", type(loader.batch_sampler).__name__, allowed)
+    if isinstance(loader.dataset, IterableDataset):
+        if settings.epochs is not None:
+            allowed = "None for a stream, whose length is unknown: pass `steps`, or set the framework's `max_steps`"
+            raise wrong_parameter(_OWNER, "epochs", settings.epochs, allowed)
+        return Stream(loader.dataset, settings.seed, keeps_uncounted=has_deadline), loader.batch_size
+    if not isinstance(loader.dataset, Sized):
+        allowed = "a dataset with a length, or an IterableDataset with shards"
+        raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, allowed)
     sampler = loader.sampler
     draws_each_once = isinstance(sampler, SequentialSampler | DistributedSampler)
     if isinstance(sampler, RandomSampler):

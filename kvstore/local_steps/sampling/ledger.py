@@ -56,7 +56,11 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def dealt_by(self, speeds: Mapping[int, int]) -> Ledger:
         """Return the ledger for a new job of these ranks, given their samples per round."""
-        return msgspec.structs.replace(self, owners=_Dealer(self, self.shards, speeds).deal())
+        return msgspec.structs.replace(self, owners=self._deal(self.shards, speeds))
+
+    def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
+        """Return the owners, after assigning the free shards. `speeds` has the ranks that are present."""
+        return _Dealer(self, free, speeds).deal()
 
     @property
     def shards(self) -> range:
@@ -66,6 +70,15 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     def epoch(self) -> int:
         """The number of epochs of which every sample has counted."""
         return min(self._urgency(shard)[0] for shard in self.shards)
+
+    def progress(self, step: int) -> float:
+        """Return the number of samples that the job has trained on, for a new plan from this step."""
+        return sum(self.cursors)
+
+    def epochs_at(self, step: int) -> float:
+        """Return the number of epochs that the job has trained at this step, such as 1.25. It needs the plan."""
+        assert self.plan is not None
+        return self.plan.samples_at(step) / self.size
 
     def length(self, shard: int) -> int:
         """Return how many samples a shard has in each epoch."""
@@ -100,13 +113,13 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         newest = table[ranks[table[ranks, 0].argmax()]]
         cursors, owners = (table[ranks, _HEADER:] >> 16).max(axis=0), newest[_HEADER:] >> 2 & 0x3FFF
         speeds = {rank: max(int(table[rank, 1]) - 1, 1) for rank in ranks.tolist()}
-        merged = Ledger(self.size, self.seed, self.workers, int(newest[0]), cursors.tolist(), owners.tolist())
+        merged = type(self)(self.size, self.seed, self.workers, int(newest[0]), cursors.tolist(), owners.tolist())
         free = [
             shard
             for shard, owner in enumerate(merged.owners)
             if owner not in speeds or not table[owner, _HEADER + shard] & 2
         ]
-        return msgspec.structs.replace(merged, owners=_Dealer(merged, free, speeds).deal())
+        return msgspec.structs.replace(merged, owners=merged._deal(free, speeds))
 
 
 class _Dealer:

@@ -13,6 +13,7 @@ from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
@@ -26,13 +27,33 @@ log = logging.getLogger("kvstore")
 class _Saved(msgspec.Struct, omit_defaults=True):
     """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet.
 
-    In format 2 the ledgers have a plan.
+    In format 2 the ledgers have a plan. Format 3 is that of a stream.
     """
 
-    format: Literal[1, 2]
+    format: Literal[1, 2, 3]
     ledger: Ledger
     reader: Reader | None = None
     arrived: Ledger | None = None
+
+
+class _SavedStream(_Saved):
+    ledger: StreamLedger
+    reader: StreamReader | None = None
+    arrived: StreamLedger | None = None
+
+
+class _Format(msgspec.Struct):
+    format: int
+
+
+def data_settings(size: int, seed: int) -> dict[str, int]:
+    """Return the values that all processes must agree on, under the names that a mismatch reports."""
+    if isinstance(size, ShardCount):
+        return {
+            "num_shards": size,
+            "checksum of seed, the stream's file names and its seeds, as in shuffle(seed=)": seed,
+        }
+    return {"len(dataset)": size, "seed": seed}
 
 
 class LedgerPiggyback(Piggyback):
@@ -43,14 +64,25 @@ class LedgerPiggyback(Piggyback):
     """
 
     def __init__(self, kv: KVStore, size: int, seed: int, share_in_flight: float) -> None:
-        """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`."""
-        kv.group.check_settings("ElasticSampler", {"len(dataset)": size, "seed": seed})
+        """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`.
+
+        For a stream, `size` is a `ShardCount`.
+        """
+        kv.group.check_settings("ElasticSampler", data_settings(size, seed))
         if kv.num_workers > MAX_WORKERS:
             raise wrong_parameter("ElasticSampler", "num_workers", kv.num_workers, f"at most {MAX_WORKERS} replicas")
+        is_stream = isinstance(size, ShardCount)
+        if is_stream and size < 2 * kv.num_workers:
+            allowed = (
+                f"at least {2 * kv.num_workers}, two for each replica that the job may have: split the data into more "
+                "files, call reshard() or to_iterable_dataset(num_shards=...), or lower --max-workers"
+            )
+            raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
         if size < 2 * kv.num_workers:
             allowed = f"at least {2 * kv.num_workers} samples, two for each replica that the job may have"
             raise wrong_parameter("ElasticSampler", "len(dataset)", size, allowed)
-        self.reader = Reader.new(Ledger.new(size, seed, kv.num_workers), kv.rank)
+        ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, Reader)
+        self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
         self._kv, self._share_in_flight = kv, share_in_flight
@@ -125,16 +157,18 @@ class LedgerPiggyback(Piggyback):
     def load_state(self, state: str | None) -> None:
         kv, own = self._kv, self.reader.ledger
         saved = _decode(state or str(kv.checkpoints.user_state.get(LEDGER, "")))
-        if saved is None or (saved.ledger.size, saved.ledger.seed) != (own.size, own.seed):
-            text = "ElasticSampler starts from the beginning: the checkpoint has no state for %d samples and seed %d"
-            log.warning(text, own.size, own.seed)
-            saved = _saved(Ledger.new(own.size, own.seed, kv.num_workers))
+        if saved is None or _data_of(saved.ledger) != _data_of(own):
+            data = f"{own.size} samples and seed {own.seed}"
+            if isinstance(own, StreamLedger):
+                data = f"a stream of {own.size} shards with these file names and seeds"
+            log.warning("ElasticSampler starts from the beginning: the checkpoint has no state for %s", data)
+            saved = _saved(own.new(own.size, own.seed, kv.num_workers))
         if saved.ledger.workers != kv.num_workers:
             saved = _saved((saved.arrived or saved.ledger).dealt_evenly(kv.num_workers))
         if saved.reader is not None and saved.reader.rank == kv.rank:
             self.reader, self._arrived = saved.reader, saved.arrived
         else:
-            self.reader, self._arrived = Reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
+            self.reader, self._arrived = self.reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
         self._set_ledger(self.reader.ledger)
 
     def _set_ledger(self, ledger: Ledger) -> None:
@@ -160,11 +194,17 @@ class LedgerPiggyback(Piggyback):
         return _with_plan(ledger, self._planner.after_round(ledger, rows))
 
 
+def _data_of(ledger: Ledger) -> tuple[type, int, int]:
+    return type(ledger), ledger.size, ledger.seed
+
+
 def _with_plan(ledger: Ledger, plan: Plan) -> Ledger:
     return msgspec.structs.replace(ledger, plan=plan)
 
 
 def _saved(ledger: Ledger, reader: Reader | None = None) -> _Saved:
+    if isinstance(ledger, StreamLedger):
+        return _Saved(3, ledger, reader)
     if ledger.plan is None:
         return _Saved(1, ledger, reader)
     return _Saved(2, ledger, reader)
@@ -175,7 +215,11 @@ def _encode(saved: _Saved) -> str:
 
 
 def _decode(text: str) -> _Saved | None:
+    if not text:
+        return None
     try:
-        return msgspec.json.decode(text, type=_Saved) if text else None
+        if msgspec.json.decode(text, type=_Format).format == 3:
+            return msgspec.json.decode(text, type=_SavedStream)
+        return msgspec.json.decode(text, type=_Saved)
     except msgspec.DecodeError as error:
         raise CheckpointError(f"the state of ElasticSampler in the checkpoint cannot be read: {error}") from error

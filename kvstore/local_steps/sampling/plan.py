@@ -83,7 +83,7 @@ class Planner:
             if saved.throughput == throughput or saved.end <= step:
                 return saved
             return self._plan(ledger, reports, step, saved.samples_at(step), saved.initial_steps)
-        plan = self._plan(ledger, reports, step, sum(ledger.cursors), initial_steps=0)
+        plan = self._plan(ledger, reports, step, ledger.progress(step), initial_steps=0)
         if self.epochs is None:
             return msgspec.structs.replace(plan, initial_steps=plan.end)
         return msgspec.structs.replace(plan, initial_steps=self._steps_for(plan.end_samples, throughput))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TypeAlias
 
 import msgspec
@@ -74,14 +75,9 @@ class Reader(msgspec.Struct):
         It keeps enough for the steps that it takes before `adopt`, which are this share of a round.
         """
         busy = {shard for shard, _ in (*self.drawn, *self.ahead)} & self.next.keys()
-        by_urgency, kept, supply = sorted(self.next, key=self._urgency), set(busy), 0
-        for shard in by_urgency:
-            if kept and supply >= share_in_flight * self.speed:
-                break
-            kept.add(shard)
-            supply += self.ledger.remaining(shard, self.next[shard])
-        if len(kept) == len(self.next) > len(self.ledger.shards) // self.ledger.workers:
-            # With a tiny dataset all workers would keep all shards, and those of absent ranks would stay unread.
+        by_urgency = sorted(self.next, key=self._urgency)
+        kept = busy.union(self._needed_in_flight(by_urgency, share_in_flight)) or set(by_urgency[:1])
+        if len(kept) == len(self.next) and not self._may_keep_all():
             kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
         self.next, self.current = {shard: self.next[shard] for shard in sorted(kept)}, None
         speed, self.speed = self.speed, 0
@@ -103,6 +99,19 @@ class Reader(msgspec.Struct):
         """Draw the samples again that no round has counted. Prefetched ones are still trained on."""
         self.cursors, self.ahead = list(self.ledger.cursors), set()
         self.adopt(self.ledger)
+
+    def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
+        needed, supply = [], 0
+        for shard in by_urgency:
+            if supply >= share_in_flight * self.speed:
+                break
+            needed.append(shard)
+            supply += self.ledger.remaining(shard, self.next[shard])
+        return needed
+
+    def _may_keep_all(self) -> bool:
+        """With a tiny dataset all workers would keep all shards, and those of absent ranks would stay unread."""
+        return len(self.next) <= len(self.ledger.shards) // self.ledger.workers
 
     def _close_gap(self, shard: int) -> None:
         while (sample := (shard, self.cursors[shard])) in self.ahead:

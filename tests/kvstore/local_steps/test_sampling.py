@@ -151,4 +151,4 @@ def test_format_1_of_the_saved_state_is_read():
     piggyback.reader.draw_until(3)
     assert piggyback.reader.drawn == [(2, 0), (3, 0), (0, 1)]
     with pytest.raises(CheckpointError, match="ElasticSampler"):
-        piggyback.load_state(state.replace('"format":1', '"format":3'))
+        piggyback.load_state(state.replace('"format":1', '"format":4'))

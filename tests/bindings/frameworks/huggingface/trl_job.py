@@ -48,7 +48,7 @@ KINDS = {
 }
 
 
-def trl_trainer(name, *callbacks, kind=None, arguments=None, **options):
+def trl_trainer(name, *callbacks, kind=None, arguments=None, data=None, **options):
     plain_kind, config, rows = KINDS[name]
     words = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}, "end"))
     words.pre_tokenizer = pre_tokenizers.Whitespace()
@@ -64,7 +64,7 @@ def trl_trainer(name, *callbacks, kind=None, arguments=None, **options):
     trainer = (kind or plain_kind)(
         model,
         args=config("out", per_device_train_batch_size=2, use_cpu=True, bf16=False, **quiet, **options),
-        train_dataset=Dataset.from_list(rows),
+        train_dataset=data or Dataset.from_list(rows),
         eval_dataset=Dataset.from_list(rows[:12]),
         processing_class=tokenizer,
         peft_config=LoraConfig(r=4, target_modules="all-linear", task_type=task),

@@ -1,0 +1,156 @@
+"""A sharded stream behind `LocalSteps.share_data`: its open shards, and one process's part of their samples."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import zlib
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, cast
+
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.samples import Samples
+from kvstore.bindings.torch.local_steps.stream_checks import check_stream
+from kvstore.errors import ConfigError
+from kvstore.local_steps.sampling.ledger import SHARDS
+from kvstore.local_steps.sampling.order import shuffled
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.sampling.reader import Sample
+from kvstore.local_steps.sampling.stream import LENGTH, ShardCount, StreamReader
+from torch.utils.data import DataLoader, IterableDataset
+
+log = logging.getLogger("kvstore")
+
+MAX_OPEN_SHARDS = 4
+"""Each may hold a connection and a shuffle buffer."""
+_END = object()
+
+
+@dataclass
+class _OpenShard:
+    items: Iterator[Any]
+    offset: int = 0
+
+
+class Stream:
+    """Reads a dataset's samples by shard and cursor.
+
+    Attributes:
+        size, seed: identify the data in the ledger. `seed` also covers the order that the dataset itself has.
+        keeps_uncounted: whether samples stay in memory until a round has counted them. A late worker reads them again.
+            If it had to reopen their shard for that, it could be late for every further round.
+    """
+
+    def __init__(self, dataset: Any, seed: int, keeps_uncounted: bool) -> None:
+        """Raises ParameterError if the dataset has no shards that partition it."""
+        order = check_stream(dataset)
+        self.size = ShardCount(dataset.num_shards)
+        self.seed = zlib.crc32(f"{seed} {order}".encode())
+        self.keeps_uncounted = keeps_uncounted
+        self._dataset, self._shard_seed = dataset, seed
+        self._open: dict[tuple[int, int], _OpenShard] = {}
+        """By shard and epoch, the least recently read first."""
+        self._items: dict[Sample, Any] = {}
+
+    def exists(self, sample: Sample) -> bool:
+        """Read the sample, and keep it for `item`."""
+        if sample in self._items:
+            return True
+        shard, cursor = sample
+        epoch, offset = divmod(cursor, LENGTH)
+        opened = self._open.pop((shard, epoch), None)
+        if opened is None or opened.offset > offset:
+            opened = _OpenShard(iter(self._shard(shard, epoch)))
+        item = next(islice(opened.items, offset - opened.offset, None), _END)
+        if item is _END:
+            return False
+        self._items[sample] = item
+        opened.offset = offset + 1
+        self._open[shard, epoch] = opened
+        if len(self._open) > MAX_OPEN_SHARDS:
+            del self._open[next(iter(self._open))]
+        return True
+
+    def item(self, sample: Sample) -> Any:
+        """Return a copy, since a collate function may change it. Raises ConfigError if the shard has become shorter."""
+        if not self.exists(sample):
+            raise ConfigError(
+                f"share_data: a shard of the stream ends before its sample {sample[1] % LENGTH}, which was read "
+                "earlier: every shard must yield the same samples on each machine, and after a resume"
+            )
+        return copy.copy(self._items[sample])
+
+    def keep_only(self, samples: Container[Sample]) -> None:
+        self._items = {sample: item for sample, item in self._items.items() if sample in samples}
+
+    def drop_counted(self, cursors: Sequence[int]) -> None:
+        self.keep_only({(shard, cursor) for shard, cursor in self._items if cursor >= cursors[shard]})
+
+    def _shard(self, shard: int, epoch: int) -> Iterable[Any]:
+        count = min(int(self.size), SHARDS)
+        part: Any = self._dataset.shard(count, shuffled(shard, count, self._shard_seed, 0))
+        if hasattr(part, "set_epoch"):
+            # On the whole dataset, it would move samples between shards that are in different epochs.
+            part.set_epoch(max(epoch, 0))
+        return cast(Iterable[Any], part)
+
+
+class StreamSamples(Samples):
+    """Every process of a replica reads all of the replica's samples, because only reading shows where a shard ends."""
+
+    _reader_type = StreamReader
+    _reader: StreamReader
+
+    def __init__(
+        self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int, stream: Stream
+    ) -> None:
+        super().__init__(replica, link, ledger, per_step)
+        self._stream = stream
+        self._warned_of_padding = False
+
+    def loader_like(self, loader: DataLoader[Any]) -> DataLoader[Any]:
+        """Return a loader of this process's samples that batches them as `loader` does."""
+        if loader.num_workers and self._replica.position == 0:
+            text = "share_data reads a stream in the training process, so the loader's num_workers=%d has no effect"
+            log.warning(text, loader.num_workers)
+        return DataLoader(_Items(self), loader.batch_size, collate_fn=loader.collate_fn, pin_memory=loader.pin_memory)
+
+    def items(self) -> Iterator[Any]:
+        for place in self._places():
+            self._draw_until(place + 1)
+            yield self._stream.item(self._reader.drawn[place])
+
+    def count_step(self) -> None:
+        super().count_step()
+        if not self._stream.keeps_uncounted:
+            self._stream.keep_only(set(self._reader.drawn))
+
+    @contextmanager
+    def round(self, step: int) -> Iterator[None]:
+        with super().round(step):
+            yield
+        self._stream.drop_counted(self._reader.ledger.cursors)
+
+    def _draw_until(self, count: int) -> None:
+        padding = self._reader.padding
+        self._reader.read_until(count, self._stream.exists)
+        if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
+            self._warned_of_padding = True
+            log.warning(
+                "share_data: all shards of this replica are empty, so it repeats samples of other replicas until a "
+                "round gives it another shard. The stream needs two shards with samples for each slot of the job"
+            )
+
+
+class _Items(IterableDataset[Any]):  # type: ignore[misc]  # torch is not read by mypy
+    """The dataset of the inner loader."""
+
+    def __init__(self, samples: StreamSamples) -> None:
+        self._samples = samples
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._samples.items()

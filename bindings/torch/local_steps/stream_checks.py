@@ -1,0 +1,89 @@
+"""Whether the shards of a stream partition its data, and are the same in all processes.
+
+`datasets` has no public view of the operations on an `IterableDataset`, so its chain of iterables is inspected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+from kvstore.errors import ParameterError
+from kvstore.validation import wrong_parameter
+
+_SPLIT_BY_FILES = "select samples by their files, or with filter"
+_BY_NODE = "split_dataset_by_node, which leaves each process only a part: remove it, since the job divides the data"
+_REFUSED = {
+    "SkipExamplesIterable": f"skip, which would skip other samples when it is applied by shard: {_SPLIT_BY_FILES}",
+    "TakeExamplesIterable": f"take, which would take other samples when it is applied by shard: {_SPLIT_BY_FILES}",
+    "RepeatExamplesIterable": "repeat, which would repeat each shard: remove it, since the job repeats the data",
+    "StepExamplesIterable": _BY_NODE,
+}
+_WHOLE_SOURCES = "all_exhausted_without_replacement"
+
+
+def check_stream(dataset: Any) -> str:
+    """Return a text that differs between processes whose shards are known to differ. Raises ParameterError."""
+    count = getattr(dataset, "num_shards", None)
+    if not isinstance(count, int) or count < 1 or not callable(getattr(dataset, "shard", None)):
+        allowed = (
+            "a dataset with a length, or a stream with an integer `num_shards` and a method "
+            "`shard(num_shards, index)`, such as a datasets.IterableDataset"
+        )
+        raise wrong_parameter("share_data", "loader.dataset", type(dataset).__name__, allowed)
+    if getattr(dataset, "_distributed", None) is not None:
+        raise _refusal(_BY_NODE)
+    if getattr(dataset, "_starting_state_dict", None) is not None:
+        raise _refusal(
+            "load_state_dict, which its shards ignore: remove it, since the job's checkpoints have the position"
+        )
+    order = []
+    for iterable in _chain(getattr(dataset, "_ex_iterable", None)):
+        _check_operation(iterable)
+        order += _order_of(iterable)
+    part = dataset.shard(count, 0)
+    if part is dataset or not isinstance(part, Iterable):
+        raise _refusal(
+            "a method `shard` that returns no new iterable: return the shard, and leave the dataset unchanged"
+        )
+    return " ".join(order)
+
+
+def _chain(iterable: Any) -> Iterator[Any]:
+    """Yield an iterable of `datasets` and all those that it reads from."""
+    if iterable is None:
+        return
+    yield iterable
+    for source in [getattr(iterable, "ex_iterable", None), *getattr(iterable, "ex_iterables", ())]:
+        yield from _chain(source)
+
+
+def _check_operation(iterable: Any) -> None:
+    if type(iterable).__name__ in _REFUSED:
+        raise _refusal(_REFUSED[type(iterable).__name__])
+    if getattr(iterable, "with_indices", False):
+        raise _refusal("map or filter with with_indices=True, whose indices would restart in each shard: use a column")
+    strategy = getattr(iterable, "stopping_strategy", _WHOLE_SOURCES)
+    if strategy != _WHOLE_SOURCES:
+        raise _refusal(
+            f"interleave_datasets with stopping_strategy={strategy!r}, which would drop or repeat samples in each "
+            f"shard: pass stopping_strategy={_WHOLE_SOURCES!r}"
+        )
+
+
+def _order_of(iterable: Any) -> list[str]:
+    """Return the state of its random generator and the names of its files, whose directories may differ."""
+    order = []
+    if hasattr(iterable, "generator"):
+        order.append(str(iterable.generator.bit_generator.state))
+    for shards in getattr(iterable, "kwargs", {}).values():
+        if isinstance(shards, list):
+            order += [Path(str(shard)).name for shard in shards if isinstance(shard, str | int | Path)]
+    return order
+
+
+def _refusal(reason: str) -> ParameterError:
+    return ParameterError(
+        f"share_data cannot divide this stream by shards. It uses {reason}", parameter="loader.dataset"
+    )

@@ -1,0 +1,198 @@
+"""The ledger and the reader of a stream, whose shards have unknown lengths and can only be read in order. Pure.
+
+Every shard has the virtual length `LENGTH`. A reader that finds the real end moves the cursor to the next multiple of
+it, so the rows, the rounds and the checkpoints are those of any other dataset. Only the decisions that rest on lengths
+differ: they count shards instead of samples.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+from kvstore.errors import ConfigError
+from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.local_steps.sampling.reader import Reader, Sample
+
+LENGTH = 2**30
+EMPTY = 2**47 - LENGTH
+"""The cursor of a shard that has no samples: the last epoch that fits a row."""
+
+
+class ShardCount(int):
+    """The size of a stream, given in place of a number of samples."""
+
+
+class StreamLedger(Ledger, frozen=True):
+    """`size` is the stream's number of shards, which are grouped if there are more than the ledger has."""
+
+    def length(self, shard: int) -> int:
+        return LENGTH
+
+    def progress(self, step: int) -> float:
+        if self.plan is None:
+            return 0
+        return self.plan.samples_at(step)
+
+    def epochs_at(self, step: int) -> float:
+        """The fraction is that of the shards which are complete in the current epoch."""
+        epoch = self.epoch
+        return epoch + sum(cursor // LENGTH > epoch for cursor in self.cursors) / len(self.cursors)
+
+    def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
+        return _Dealer(self, free, speeds).deal()
+
+
+class _Dealer:
+    """Assigns the free shards. Any may end at once, so the present ranks get all that the absent ones do not need.
+
+    An absent rank needs some for its first round, and gets half of an even share. If that is no whole shard it gets
+    none, since the shard could stay unread. Nobody gets a shard that is known to be empty.
+    """
+
+    def __init__(self, ledger: StreamLedger, free: Sequence[int], speeds: Mapping[int, int]) -> None:
+        self._speeds, self._owners = speeds, list(ledger.owners)
+        self._absent = [rank for rank in range(ledger.workers) if rank not in speeds]
+        self._epochs = [cursor // LENGTH for cursor in ledger.cursors]
+        with_samples = {shard for shard in ledger.shards if ledger.cursors[shard] < EMPTY}
+        kept = with_samples.difference(free)
+        self._quota = len(with_samples) // (2 * ledger.workers)
+        self._has_shard = {ledger.owners[shard] for shard in kept}
+        epoch = ledger.epoch
+        self._supply = Counter(ledger.owners[shard] for shard in kept if self._epochs[shard] == epoch)
+
+        self._free = sorted(with_samples - kept, key=lambda shard: ledger.urgency(shard, ledger.cursors[shard]))
+        # An absent rank may be drawing already, so its most urgent shards are the last of their epoch to be taken.
+        self._reserved: set[int] = set()
+        for rank in self._absent:
+            self._reserved.update([shard for shard in self._free if ledger.owners[shard] == rank][: self._quota])
+        self._free.sort(key=lambda shard: (self._epochs[shard], shard in self._reserved))
+
+    def deal(self) -> list[int]:
+        for_absent = self._for_absent()
+        held = Counter(self._owners[shard] for shard in for_absent & self._reserved)
+        for shard in self._free:
+            if shard not in for_absent:
+                rank = self._owners[shard] = min(self._speeds, key=self._need)
+                self._supply[rank] += 1
+                self._has_shard.add(rank)
+            elif shard not in self._reserved:
+                rank = self._owners[shard] = min(self._absent, key=held.__getitem__)
+                held[rank] += 1
+        return self._owners
+
+    def _for_absent(self) -> set[int]:
+        """Return the last shards of the earliest epoch, or later ones if the present ranks would lack an even share."""
+        count = self._quota * len(self._absent)
+        in_earliest_epoch = sum(self._epochs[shard] == self._epochs[self._free[0]] for shard in self._free)
+        for_present = 2 * self._quota * len(self._speeds)
+        end = min(max(in_earliest_epoch, for_present + count), len(self._free))
+        start = max(end - count, len(self._speeds.keys() - self._has_shard))
+        return set(self._free[start:end])
+
+    def _need(self, rank: int) -> tuple[int, bool, float, int]:
+        """Even the slowest rank needs a shard to read and one to continue with, or it would repeat the first."""
+        supply = self._supply[rank]
+        return min(supply, 2), rank in self._has_shard, supply / self._speeds[rank], rank
+
+
+class StreamReader(Reader):
+    """It draws by `read_until`.
+
+    Attributes:
+        ends: the cursors at which it has found a shard to end, until the ledger has passed them.
+        ended: how many shards have ended since its last row.
+        last: the shard of its last draw. It completes that one first, because opening another in the middle is slow.
+        padding: the next sample to draw while it has only empty shards. Its cursor is negative, so it never counts.
+    """
+
+    ledger: StreamLedger
+    ends: set[Sample] = set()  # noqa: RUF012  # msgspec copies it
+    ended: int = 0
+    last: int | None = None
+    padding: Sample | None = None
+
+    def read_until(self, count: int, exists: Callable[[Sample], bool]) -> None:
+        """Draw until `drawn` has so many samples. `exists` is False at a shard's end, and is asked in reading order.
+
+        Raises ConfigError if all shards are empty.
+        """
+        while len(self.drawn) < count:
+            if not self.next:
+                self.drawn.append(self._pad(exists))
+                continue
+            if self.current is None:
+                self.current = min(self.next, key=self._urgency)
+            shard = self.current
+            sample = shard, self.next[shard]
+            if sample in self.skip:
+                self.next[shard] += 1
+            elif sample not in self.ends and exists(sample):
+                self.drawn.append(sample)
+                self.next[shard] += 1
+                self.last = shard
+            else:
+                self._end(shard)
+
+    def row(self, share_in_flight: float) -> list[int]:
+        row = super().row(share_in_flight)
+        self.ended = 0
+        return row
+
+    def adopt(self, ledger: Ledger) -> None:
+        super().adopt(ledger)
+        self.ends = {(shard, cursor) for shard, cursor in self.ends if cursor >= ledger.cursors[shard]}
+        self.next = {shard: cursor for shard, cursor in self.next.items() if cursor < EMPTY}
+
+    def _end(self, shard: int) -> None:
+        self.ends.add((shard, self.next[shard]))
+        self._close_gap(shard)
+        self.next[shard] = _after_end(self.next[shard])
+        if self.next[shard] == EMPTY:
+            del self.next[shard]
+        self.current = self.last = None
+        self.ended += 1
+
+    def _pad(self, exists: Callable[[Sample], bool]) -> Sample:
+        """Return a sample of another rank's shard, since no step may wait for the round that brings new shards."""
+        shards = len(self.cursors)
+        shard, cursor = self.padding or (self.rank, -LENGTH)
+        for _ in range(shards + 1):
+            if self.cursors[shard] < EMPTY and exists((shard, cursor)):
+                self.padding = shard, cursor + 1
+                return shard, cursor
+            shard, cursor = (shard + 1) % shards, -LENGTH
+        raise ConfigError("share_data: all shards of the stream are empty: check its files and filters")
+
+    def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
+        if not share_in_flight:
+            return []
+        # The next shards may be short or empty, so it keeps at least half of those that are unread in this epoch.
+        epoch = self.ledger.epoch
+        unread = sum(cursor // LENGTH == epoch for cursor in self.next.values())
+        needed = max(1 + math.ceil(share_in_flight * (self.ended + 1)), unread // 2)
+        # Its shards may be the long ones, so others must be able to take one.
+        return by_urgency[: min(needed, len(by_urgency) - 1)]
+
+    def _may_keep_all(self) -> bool:
+        return len(self.next) <= sum(cursor < EMPTY for cursor in self.cursors) // self.ledger.workers
+
+    def _close_gap(self, shard: int) -> None:
+        super()._close_gap(shard)
+        while (shard, self.cursors[shard]) in self.ends:
+            self.cursors[shard] = _after_end(self.cursors[shard])
+            super()._close_gap(shard)
+
+    def _urgency(self, shard: int) -> tuple[int, int, int]:
+        if shard == self.last:
+            return self.next[shard] // LENGTH, -LENGTH, shard
+        return super()._urgency(shard)
+
+
+def _after_end(cursor: int) -> int:
+    """Return the cursor that follows the end of a shard at `cursor`."""
+    epoch, samples = divmod(cursor, LENGTH)
+    if samples == 0:
+        return EMPTY
+    return (epoch + 1) * LENGTH
