@@ -336,7 +336,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         else:
             self._data.start(cycle)
         if run is not None:
-            found = run.resumed_from and str(run.resumed_from)
+            found = None if run.resumed_from is None else str(run.resumed_from)
             if cycle.resumes_from_framework(found):
                 cycle.restore(run.resumed_from, state.global_step, strict=True)
             state.global_step = cycle.local.steps

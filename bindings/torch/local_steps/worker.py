@@ -24,7 +24,7 @@ from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
 from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
@@ -80,8 +80,11 @@ class Worker:
         self._keys.claim_optimizer()
         try:
             self._local = ArrayLocalSteps(store, self._tensors(), **settings)
-        except BaseException:  # a refused setting must not keep the next `LocalSteps` from the store
+        except BaseException as error:  # a refused setting must not keep the next `LocalSteps` from the store
             self._keys.release()
+            if isinstance(error, MismatchError) and '"module.' in str(error):
+                remedy = "If only some workers use DDP, pass the module inside it, and the wrapper as ddp="
+                raise MismatchError(f"{error}. {remedy}", **error.facts) from None
             raise
         self._local.recovery = RECOVERY
         self._times_left_out = 0

@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 import kvstore
-from kvstore.errors import ParameterError
+from kvstore.errors import MismatchError, ParameterError
 from tests.bindings.torch.local_steps.calls import recorded_calls
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -149,3 +149,12 @@ def test_a_forgotten_add_optimizer_gets_a_warning(caplog, detect_edits):
 def test_other_objects_are_refused(arguments, text):
     with pytest.raises(ParameterError, match=text):
         LocalSteps(model(), kvstore=kvstore.create("device"), **arguments)
+
+
+def test_a_wrapper_on_only_some_workers_is_refused_with_the_remedy(make_job):
+    def start_with_wrapper_on_rank_0(store):
+        net = model()
+        with pytest.raises(MismatchError, match="pass the module inside it, and the wrapper as ddp="):
+            LocalSteps(net if store.rank else nn.ModuleDict({"module": net}), 4, store, optimizer=())
+
+    make_job(2, 1).parallel(start_with_wrapper_on_rank_0)
