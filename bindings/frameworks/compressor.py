@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -24,14 +24,15 @@ from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
-from kvstore.bindings.torch.ddp.job import RankInJob, job_to_average_over, rank_in_job
+from kvstore.bindings.torch.ddp.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
+from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_step
 from kvstore.bindings.torch.ddp.reducer import Reducer
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
 from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.errors import CheckpointError, ConfigError, MismatchError, NotSupportedError
 from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")
@@ -86,7 +87,7 @@ class Compressor(LifeCycle):
             self._shards = next(iter(groups)).mesh_info.shard_mesh_size
         elif is_alone and not sharding_of(model):
             self._hook, self._shards = codec_hook(self._compression_params, model=model, exempt=self._exempt), 1
-            self._hook._serve_without_ddp()
+            self._hook._stop_watching()
             self._has_ddp = False
         else:
             sharding = sharding_of(model)
@@ -110,15 +111,38 @@ class Compressor(LifeCycle):
         """Whether no DDP calls the hook: the process is a whole machine of a job, and its model is not wrapped."""
         return not self._has_ddp
 
+    def before_forward(self) -> None:
+        """If `needs_after_backward`, call it before each forward pass of training. The first equalizes the weights."""
+        assert isinstance(self._hook, CodecHook) and self._model is not None
+        if self._hook._job_average is None:
+            self._hook._start_without_ddp(self._model())
+
     def after_backward(self) -> None:
         """If `needs_after_backward`, call it after each backward pass whose gradients DDP would have averaged."""
         assert isinstance(self._hook, CodecHook)
         self._hook._average_over_job()
 
-    def expect(self, step: int, settings: Mapping[str, object]) -> None:
-        """Have the first forward pass fail unless all machines of a job start at this step, with these settings."""
-        if isinstance(self._hook, CodecHook):
-            self._hook._expect(step, settings)
+    def expect_run(self, first_step: int, last_step: float, accumulation_steps: int, shares_data: bool) -> None:
+        """Check that all machines of a `gradkv launch` job are about to take the same steps. Every process calls it.
+
+        Raises:
+            CheckpointError: they start at different steps.
+            MismatchError: they would end at different steps.
+        """
+        job = find_job() if self._spans_groups else None
+        if job is None:
+            return
+        everyone = JobChannel(job, job.rail())
+        check_same_step(everyone, first_step)
+        # Equal gradients reveal equal batches, but machines of different sizes read the same samples in other steps.
+        may_overlap = not shares_data and len({len(ranks) for ranks in job.layout.machines}) > 1
+        runs = everyone.all_gather(f"{last_step} steps of {accumulation_steps} batch(es)", "the length of the run", str)
+        if len(set(runs.values())) > 1:
+            found = "; ".join(f"rank {rank}: {run}" for rank, run in runs.items())
+            remedy = "" if shares_data else f". {SHARD_THE_DATA}"
+            raise MismatchError(f"all machines must take the same steps, but these are planned: {found}{remedy}")
+        if may_overlap and job.is_leader:
+            log.warning("the machines train on the same samples, unless the script shards them. %s", SHARD_THE_DATA)
 
     def stats(self) -> dict[str, Any]:
         return self._hook.stats()
@@ -135,7 +159,6 @@ class Compressor(LifeCycle):
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
         """The lowest rank's file serves a rank that has none, except for error feedback."""
-        self.expect(steps, {})
         rank, savers = self._place.rank, self._savers(directory)
         if not savers:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)

@@ -116,11 +116,8 @@ class CodecHook:
         if dist.is_initialized():
             self._policy.check_workers(dist.get_world_size(process_group))
         self._model = None if model is None else weakref.ref(model)
-        self._has_ddp = True
         self._job_average: JobAverage | None = None
         self._is_average_queued = False
-        self._framework_step = 0
-        self._framework_settings: dict[str, object] = {}
         self._watcher = _ForwardWatcher(self) if has_other_workers() else None
         """Under `gradkv launch`, until it is known whether the process group is the whole job."""
 
@@ -192,32 +189,22 @@ class CodecHook:
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         self.load_state_dict(state)
 
-    def _expect(self, step: int, settings: Mapping[str, object]) -> None:
-        """For frameworks: the step at which training starts, and settings, that all machines of a job must share."""
-        self._framework_step = step
-        self._framework_settings |= settings
+    def _start_without_ddp(self, model: nn.Module) -> None:
+        """For frameworks, in a process that is a machine of a job. They call `_average_over_job` after backward."""
+        job = find_job()
+        assert job is not None
+        self._start_in_job(job, model)
 
-    def _serve_without_ddp(self) -> None:
-        """For frameworks, in a process that is a machine of a job: they call `_average_over_job` after backward."""
-        self._has_ddp = False
-
-    def _before_forward(self, module: nn.Module) -> None:
-        """Join the job's other machines, if there are any, when the hook's model is about to train."""
+    def _before_forward(self, ddp: DistributedDataParallel) -> None:
+        """If this wrapper has the hook, join the job's other machines, if there are any."""
         model = None if self._model is None else self._model()
-        job = None
-        if isinstance(module, DistributedDataParallel):
-            is_registered = any(hook is self for hook, _ in module._comm_hooks)
-            if not is_registered and not (module._comm_hooks and any(part is model for part in module.modules())):
-                return
-            job = _job_around(module.process_group)
-            if job is not None:
-                check_ddp(module)
-        elif module is model and not self._has_ddp:
-            job = find_job()
-        else:
+        is_registered = any(hook is self for hook, _ in ddp._comm_hooks)
+        is_wrapped_by_script = bool(ddp._comm_hooks) and any(part is model for part in ddp.modules())
+        if not (is_registered or is_wrapped_by_script):
             return
-        if job is not None:
-            self._start_in_job(job, module)
+        if (job := _job_around(ddp.process_group)) is not None:
+            check_ddp(ddp)
+            self._start_in_job(job, ddp)
         self._stop_watching()
 
     def _check_unseen_wrapper(self, state: Any) -> None:
@@ -238,7 +225,7 @@ class CodecHook:
         names = Names(model) if self._names.is_numbered else self._names
         average = JobAverage(job, model, self._policy, names)
         rounds = max((parameter.round for parameter in self._loaded.parameters.values()), default=0)
-        average.start(self._framework_step or rounds, self._framework_settings)
+        average.start(rounds)
         self._take(average.reducer, job.rank)
         self._job_average = average
 
@@ -257,10 +244,6 @@ class CodecHook:
 
     def _average_over_job(self) -> None:
         self._is_average_queued = False
-        if self._job_average is None:  # the script has called the model's parts, or its `forward`
-            model = None if self._model is None else self._model()
-            assert model is not None
-            self._before_forward(model)
         assert self._job_average is not None
         self._wait_seconds += self._job_average.average()
         if self._muon_watcher is not None:
@@ -308,14 +291,15 @@ class CodecHook:
 
 
 class _ForwardWatcher:
-    """Shows a hook every module that is called with gradients enabled. DDP does not tell its hooks about the model."""
+    """Shows a hook each DDP wrapper that is called with gradients enabled. DDP does not tell hooks their model."""
 
     def __init__(self, hook: CodecHook) -> None:
         reference = weakref.ref(hook)
 
         @torch._disable_dynamo  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
-            if torch.is_grad_enabled() and (alive := reference()) is not None:
+            alive = reference()
+            if alive is not None and isinstance(module, DistributedDataParallel) and torch.is_grad_enabled():
                 alive._before_forward(module)
 
         handle = nn.modules.module.register_module_forward_pre_hook(before_forward)

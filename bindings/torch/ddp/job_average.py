@@ -31,8 +31,9 @@ from torch import Tensor, nn
 log = logging.getLogger("kvstore")
 
 SHARD_THE_DATA = (
-    "Under `gradkv launch`, a DistributedSampler and the frameworks shard the data only within each machine. Give "
-    "DistributedSampler the rank and the number of processes from kvstore.bindings.torch.rank_in_job()"
+    "Under `gradkv launch`, a DistributedSampler and the frameworks shard the data only within each machine. Pass "
+    "share_data=True to CompressionCallback, call kvstore.bindings.accelerate.share_data, or give DistributedSampler "
+    "the rank and the number of processes from kvstore.bindings.torch.rank_in_job()"
 )
 BATCH_ELEMENTS = 2**25
 """Gradients are copied into flat tensors of about this size, one after the other, which bounds the extra memory."""
@@ -75,20 +76,17 @@ class JobAverage:
         self._initial_sample: list[float] | None = None
         """None once the weights have drifted apart."""
 
-    def start(self, resumed_at: int, settings: Mapping[str, object]) -> None:
+    def start(self, resumed_at: int) -> None:
         """Give all machines the first one's weights. `resumed_at`: the step of a loaded checkpoint, else 0.
 
         Raises:
             CheckpointError: the machines have loaded different checkpoints. No weight has changed.
-            MismatchError: they differ in `settings`, or in their models.
+            MismatchError: they differ in their models.
         """
         everyone = self._everyone
-        steps = everyone.all_gather(resumed_at, "the step of the checkpoint", int)
-        if len(set(steps.values())) > 1:
-            found = ", ".join(f"rank {rank} at step {step}" for rank, step in steps.items())
-            raise _different_checkpoints(f"they would continue with {found}")
+        check_same_step(everyone, resumed_at)
         trained = {name: str(tuple(p.shape)) for name, p in self._parameters.items() if p.requires_grad}
-        everyone.check_settings("the gradient hook", {**settings, "trainable parameters": trained})
+        everyone.check_settings("the gradient hook", {"trainable parameters": trained})
         tensors: dict[str, Tensor] = dict(self._parameters)
         if resumed_at:
             first, *others = everyone.all_gather(self._sample(), "a sample of the weights", list[float]).values()
@@ -100,7 +98,7 @@ class JobAverage:
         equalize(self._job.local, tensors, "the initial weights")
         self._initial_sample = self._sample()
 
-    @torch.no_grad()
+    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch is not read by mypy
     def average(self) -> float:
         """Replace each gradient by its mean. A parameter for which no process has a gradient keeps None.
 
@@ -192,6 +190,14 @@ def check_ddp(ddp: Any) -> None:
             "with skip_all_reduce_unused_params, DDP skips the parameters that one machine has not used, although "
             "another machine of this `gradkv launch` job may have: remove it. Their zeros cost one byte for each row"
         )
+
+
+def check_same_step(everyone: JobChannel, step: int) -> None:
+    """Raise CheckpointError in all processes unless they start at the same step."""
+    steps = everyone.all_gather(step, "the step of the checkpoint", int)
+    if len(set(steps.values())) > 1:
+        found = ", ".join(f"rank {rank} at step {other}" for rank, other in steps.items())
+        raise _different_checkpoints(f"they would continue with {found}")
 
 
 def _check_store(job: Job) -> None:
