@@ -2,6 +2,7 @@
 
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     compress_gradients(accelerator, model)
+    loader = share_data(accelerator, loader)            # needed under `gradkv launch`
 
 or::
 
@@ -14,6 +15,6 @@ In a job whose workers come and go, train on `local.share_data(loader, epochs=3)
 With either, `accelerator.save_state` and `load_state` include its state, and `accelerator.log` adds its metrics.
 """
 
-from kvstore.bindings.accelerate.functions import LocalStepsHandle, compress_gradients, use_local_steps
+from kvstore.bindings.accelerate.functions import LocalStepsHandle, compress_gradients, share_data, use_local_steps
 
-__all__ = ["LocalStepsHandle", "compress_gradients", "use_local_steps"]
+__all__ = ["LocalStepsHandle", "compress_gradients", "share_data", "use_local_steps"]

@@ -14,6 +14,7 @@ from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_for_fsdp2
 from kvstore.bindings.frameworks.wrappers import sharding_of
+from kvstore.bindings.torch.ddp.job import has_other_workers, refuse_sharding_under_launch
 from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
 
@@ -25,12 +26,15 @@ _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(
 
 def check_compression(accelerator: Any, model: nn.Module) -> None:
     """Raise NotSupportedError or ConfigError for the setups in which the hook would compress nothing."""
+    if internals.uses_fsdp2(accelerator):
+        refuse_sharding_under_launch()
     _check_data_parallel(accelerator, model, "gradient compression")
     if accelerator.num_processes > 1:
         return
     if isinstance(model, nn.DataParallel):
         raise NotSupportedError(f"gradient compression does not work with DataParallel: {LAUNCH}, one per GPU")
-    for variable in ("WORLD_SIZE", "DMLC_NUM_WORKER"):
+    # Under `gradkv launch`, a process without a group is one machine of the job.
+    for variable in ("WORLD_SIZE",) if has_other_workers() else ("WORLD_SIZE", "DMLC_NUM_WORKER"):
         if os.environ.get(variable, "1") != "1":
             raise ConfigError(
                 f"{variable} is {os.environ[variable]}, but the processes have no process group, so each would "

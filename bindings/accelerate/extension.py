@@ -98,7 +98,7 @@ class Extension:
         timeout = max(start_timeout(config), 0 if main else config.peer_timeout or 0)  # rank 0 may be evaluating
         if any(isinstance(cycle, LocalTraining) and cycle.local.replica_size > 1 for cycle in cycles):
             Rendezvous("accelerator.save_state", None, timeout).values(ranks, timeout)
-        elif compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]:
+        elif len(ranks) > 1 and (compressors := [cycle for cycle in cycles if isinstance(cycle, Compressor)]):
             rendezvous = Rendezvous(f"accelerator.save_state to {directory.name}", None, timeout)
             if main and not self._warned and any(compressor.has_error_feedback() for compressor in compressors):
                 self._warned = bool(rendezvous.missing([str(rank) for rank in ranks], _SAVE_TIMEOUT))

@@ -11,6 +11,7 @@ from typing import Any
 from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
+from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp, step_for_all_processes
 from kvstore.bindings.accelerate.extension import Extension
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.frameworks.compressor import Compressor
@@ -20,6 +21,7 @@ from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.ddp.buckets import Patterns
+from kvstore.bindings.torch.ddp.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import DataSettings
 from kvstore.bindings.torch.parameters import refused
@@ -36,7 +38,7 @@ def compress_gradients(
     """Replace the all-reduce of a model's gradients by a compressed one.
 
     Call it on every process, after `accelerator.prepare` and before `accelerator.load_state`, once for each model.
-    In a single process it only logs a warning.
+    In a single process it only logs a warning. Under `gradkv launch`, also call `share_data`.
 
     Args:
         model: what `accelerator.prepare` returned.
@@ -56,6 +58,42 @@ def compress_gradients(
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
     if compressor.start(Training(model, accelerator.device, remedy)):
         extension.add(module, compressor)
+        stand_in_for_ddp(extension.patches, accelerator, model, compressor)
+
+
+def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
+    """Return a prepared loader of this process's share of the training data, for use with `compress_gradients`.
+
+    Under `gradkv launch`, `accelerator.prepare` shards a loader only within each machine. This shards it over all
+    processes of the job, which get equally many batches. Prepared schedulers then take one step for each of those
+    processes, as they do under one `torchrun`. Without `gradkv launch` it just prepares the loader.
+
+    Args:
+        loader: a DataLoader of the whole dataset, prepared or not.
+        seed: of the order of samples under `gradkv launch`.
+
+    Raises:
+        ConfigError: the loader has a sampler of its own, or the accelerator has `split_batches`.
+        MismatchError: the machines differ in their dataset's length or their batch size.
+        NotSupportedError: machines may join or leave the job.
+    """
+    if not hasattr(accelerator, "register_save_state_pre_hook"):
+        raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
+    internals.check(accelerator)
+    job, prepared = find_job(), internals.prepared(accelerator)
+    is_prepared = any(loader is other for other in prepared.loaders)
+    if job is None:
+        return loader if is_prepared else accelerator.prepare_data_loader(loader)
+    shard = prepare_shard(job, accelerator, unprepared(accelerator, loader), seed)
+    if is_prepared:  # `save_state` numbers the loaders, and `shard` has been appended
+        prepared.loaders.pop()
+        prepared.loaders[prepared.loaders.index(loader)] = shard
+    patches = Extension.of(accelerator).patches
+    follow_job = partial(step_for_all_processes, patches, accelerator, job.layout.world_size)
+    for scheduler in prepared.schedulers:
+        follow_job(scheduler)
+    internals.after_prepare(patches, accelerator, "prepare_scheduler", follow_job)
+    return shard
 
 
 def use_local_steps(

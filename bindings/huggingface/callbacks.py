@@ -8,20 +8,23 @@ import logging
 import math
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
+from weakref import WeakSet
 
 import torch
 
 from kvstore.bindings.accelerate import checks
+from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.internals import skip_initial_broadcast
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
@@ -29,6 +32,7 @@ from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, 
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.ddp.buckets import Patterns
+from kvstore.bindings.torch.ddp.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
@@ -50,6 +54,9 @@ except ImportError as error:
 log = logging.getLogger("kvstore")
 
 Cycle = TypeVar("Cycle", bound=LifeCycle)
+
+_SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
+"""The Trainers whose loader comes from `_loader_of_job`."""
 
 
 class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
@@ -147,13 +154,21 @@ class CompressionCallback(_Callback[Compressor]):
 
     Args:
         compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
+        share_data: under `gradkv launch`, shard the training data over the processes of all machines. The Trainer
+            shards it only within each machine. It changes nothing without `gradkv launch`.
     """
 
-    def __init__(self, compression_params: Compression = AUTO, *, exempt: Patterns = ()) -> None:
+    def __init__(
+        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), share_data: bool = False
+    ) -> None:
         super().__init__(Compressor(compression_params, exempt))
+        self._share_data = share_data
 
     def _prepare(self, trainer: Any) -> None:
         choose_mesh(trainer.accelerator)
+        if self._share_data and trainer not in _SHARDING_TRAINERS:
+            _SHARDING_TRAINERS.add(trainer)
+            Patches().wrap(trainer, "get_train_dataloader", partial(_loader_of_job, trainer))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Register the hook, and load its state if the Trainer resumes.
@@ -175,6 +190,10 @@ class CompressionCallback(_Callback[Compressor]):
         if run.resumed_from is not None:
             checks.check_compression_resumes(trainer.accelerator)
         if self._cycle.start(Training(trainer.model_wrapped, args.device, checks.LAUNCH)):
+            stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
+            self._cycle.expect_run(
+                state.global_step, state.max_steps, args.gradient_accumulation_steps, self._share_data
+            )
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
             self._extend(run)
@@ -443,6 +462,19 @@ class LocalStepsCallback(_Callback[LocalTraining]):
 
 def _uses_local_steps(trainer: Any) -> bool:
     return bool(callbacks_of(trainer, LocalStepsCallback))
+
+
+def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
+    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that asks for that."""
+    is_wanted = any(callback._share_data for callback in callbacks_of(trainer, CompressionCallback))
+    job = find_job() if is_wanted else None
+    if job is None:
+        return get_train_dataloader()
+    with Patches() as patches:
+        patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
+        loader = get_train_dataloader()
+    seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
+    return prepare_shard(job, trainer.accelerator, loader, seed)
 
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:
