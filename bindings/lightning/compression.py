@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from kvstore.bindings.frameworks.compressor import Compressor
+from kvstore.bindings.frameworks.life_cycle import Training
+from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.base import CommunicationCallback
+from kvstore.bindings.torch.ddp.job import find_job, has_other_workers
+from kvstore.bindings.torch.ddp.job_data import shard_loader
 from kvstore.compression.policy import AUTO
+
+_SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
+"""The Trainers whose loaders come from `_loader_of_job`."""
 
 
 class CompressionCallback(CommunicationCallback[Compressor]):
@@ -18,6 +28,8 @@ class CompressionCallback(CommunicationCallback[Compressor]):
             element; `{'type': 'auto', 'bits': 4}` sends four.
         exempt: shell patterns such as 'head.*'. Parameters of the LightningModule whose names match are sent
             uncompressed.
+        share_data: under `gradkv launch`, shard the training data over the processes of all machines. Lightning shards
+            it only within each machine. It changes nothing without `gradkv launch`.
 
     Raises:
         ParameterError, UnknownNameError: as `codec_hook`.
@@ -25,9 +37,57 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         ConfigError: (from `fit`) DDP has another communication hook.
     """
 
-    def __init__(self, compression_params: Mapping[str, Any] | str = AUTO, *, exempt: Sequence[str] | str = ()) -> None:
+    def __init__(
+        self,
+        compression_params: Mapping[str, Any] | str = AUTO,
+        *,
+        exempt: Sequence[str] | str = (),
+        share_data: bool = False,
+    ) -> None:
         super().__init__(Compressor(compression_params, exempt))
+        self._share_data = share_data
 
     @property
     def state_key(self) -> str:
         return "gradkv.CompressionCallback"
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        super().setup(trainer, pl_module, stage)
+        if stage == "fit" and self._share_data and find_job() is not None and trainer not in _SHARDING_TRAINERS:
+            internals.wrap_loader_preparation(trainer, partial(_loader_of_job, trainer))
+            _SHARDING_TRAINERS.add(trainer)
+
+    def _trains_alone(self, trainer: Any) -> bool:
+        return super()._trains_alone(trainer) and not has_other_workers()
+
+    def _start(self, trainer: Any, training: Training) -> bool:
+        if not super()._start(trainer, training):
+            return False
+        if find_job() is not None:
+            steps, accumulation_steps = trainer.estimated_stepping_batches, trainer.accumulate_grad_batches
+            self._cycle.expect_run(trainer.global_step, steps, accumulation_steps, self._share_data)
+        return True
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
+        if self._stands_in_for_ddp:
+            self._cycle.before_forward()
+
+    def on_after_backward(self, trainer: Any, pl_module: Any) -> None:
+        if self._stands_in_for_ddp and not internals.is_accumulating(trainer):
+            self._cycle.after_backward()
+
+    @property
+    def _stands_in_for_ddp(self) -> bool:
+        """Whether this is a machine with one device, on which Lightning does not wrap the model."""
+        return self._module is not None and self._cycle.needs_after_backward
+
+
+def _loader_of_job(trainer: Any, prepare: Callable[..., Any], loader: Any, shuffle: bool, mode: Any) -> Any:
+    """Return a loader as Lightning prepares it, or for training sharded over the job if a callback asks for that."""
+    is_wanted = any(isinstance(each, CompressionCallback) and each._share_data for each in trainer.callbacks)
+    job = find_job()
+    if job is None or not is_wanted or mode != "train":
+        return prepare(loader, shuffle=shuffle, mode=mode)
+    # As under DDP, the training data is always shuffled, with the seed of `seed_everything`.
+    return shard_loader(job, loader, int(os.environ.get("PL_GLOBAL_SEED", "0")), shuffle=not trainer.overfit_batches)

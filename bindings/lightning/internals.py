@@ -7,6 +7,8 @@
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
 | `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
 | `_slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
+| `fit_loop._should_accumulate` | read, on a machine with one device | no hook precedes unscaling and clipping |
+| `_data_connector._prepare_dataloader` | wrapped, to shard for compression | no hook changes the sampler |
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
 | `epoch_loop._broadcast_sigterm_tensor` | wrapped | it broadcasts before every batch, and has no switch |
 | `fit_loop.run` | wrapped | no hook runs if a checkpoint leaves nothing to train |
@@ -63,6 +65,18 @@ def _is_ddp(trainer: Any) -> bool:
 
 def has_comm_hook(trainer: Any) -> bool:
     return _is_ddp(trainer) and trainer.strategy._ddp_comm_hook is not None
+
+
+def is_accumulating(trainer: Any) -> bool:
+    """Whether DDP would leave the gradients of this batch unsynchronized."""
+    require(type(trainer.fit_loop).__module__.partition(".")[0], trainer, "fit_loop._should_accumulate")
+    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
+
+
+def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
+    """Have `wrapper(prepare, loader, shuffle, mode)` add the distributed sampler, for as long as the Trainer lives."""
+    require(type(trainer.fit_loop).__module__.partition(".")[0], trainer, "_data_connector._prepare_dataloader")
+    Patches().wrap(trainer._data_connector, "_prepare_dataloader", wrapper)
 
 
 def syncs_batchnorm(trainer: Any) -> bool:
