@@ -25,7 +25,7 @@ from harness import (
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from torch.distributed.optim import ZeroRedundancyOptimizer
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import LocalStepsCallback
@@ -339,6 +339,28 @@ def check_shared_data_resumes_exactly_within_an_epoch():
         assert resumed.net.samples == whole.net.samples[2 * step :]
         assert resumed.net.rates == pytest.approx(whole.net.rates[step:])
         assert torch.equal(resumed.weights, whole.weights)
+
+
+class Stream(IterableDataset):
+    num_shards = 8
+
+    def shard(self, num_shards, index):
+        return range(index * (index - 1) // 2, index * (index + 1) // 2)
+
+    def __iter__(self):
+        return iter(range(28))
+
+
+def check_a_stream_is_shared_until_max_steps():
+    whole = fit_shared(saver("stream", every_n_train_steps=11), batches=DataLoader(Stream()), max_steps=21)
+    check_one_trained_model(whole)
+    samples = torch.stack(by_rank(torch.tensor(whole.net.samples)))
+    assert samples.unique().tolist() == list(range(28)) and len(samples[:, :8].unique()) == 16
+    assert whole.net.rates == pytest.approx([0.01 * (1 - step / 21) for step in range(21)])
+    resumed = fit_shared(batches=DataLoader(Stream()), max_steps=21, ckpt_path=FOLDER / "stream" / "11.ckpt")
+    assert resumed.net.samples == whole.net.samples[11:] and torch.equal(resumed.weights, whole.weights)
+    with pytest.raises(ParameterError, match="max_steps"):
+        fit_shared(batches=DataLoader(Stream()), max_epochs=1)
 
 
 def check_shared_data_continues_a_checkpoint_without_its_state():
