@@ -84,7 +84,7 @@ def assert_follows(joiner, first):
 
 
 def test_a_larger_machine_joins_and_the_job_ends_with_its_epochs(job):
-    options = SHARED | {"trainer": {"max_epochs": 6}}
+    options = SHARED | {"trainer": {"max_epochs": 6}, "improves": True}  # so the joiner has to vote on stopping
     job.launch("-n 1 --max-workers 2", 1, waits_at=4, **options)
     job.launcher.expect("waits for a joiner")
     job.join(2, joins=True, **options)
