@@ -371,6 +371,24 @@ def check_shared_data_continues_a_checkpoint_without_its_state():
     assert run.net.rates == pytest.approx([0.01 * (1 - step / 20) for step in range(10, 20)])
 
 
+def check_a_sharded_stream_is_shared():
+    class Stream(torch.utils.data.IterableDataset):
+        num_shards = 8
+
+        def shard(self, num_shards, index):
+            return range(5 * index, 5 * index + 5)
+
+        def __iter__(self):
+            return iter(range(40))
+
+    run = fit_shared(batches=DataLoader(Stream(), 2), max_steps=18, validate=True)
+    check_one_trained_model(run)
+    samples = torch.cat(by_rank(torch.tensor(run.net.samples[:20])))
+    assert samples.bincount().tolist() == [1] * 40
+    assert run.net.rates == pytest.approx([0.01 * (1 - step / 18) for step in range(18)])
+    assert len(run.net.validations) == 1
+
+
 def check_what_would_change_the_shared_data_is_refused():
     numbers = range(40)
     refusals = {
