@@ -322,10 +322,12 @@ class LocalSteps:
         return shared
 
     def share_samples(
-        self, data: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
+        self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
     ) -> Samples:
         """Let the rounds divide a stream, or so many samples. Scripts use `share_data` or `ElasticSampler`."""
-        size, seed = (data.size, data.seed) if isinstance(data, Stream) else (data, seed)
+        stream = None
+        if isinstance(size, Stream):
+            stream, size, seed = size, size.size, size.seed
         replica = self._layout.replica
         replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": per_step})
         ledger = None
@@ -337,8 +339,8 @@ class LocalSteps:
                     planner = Planner(settings.epochs, settings.steps, worker.sync_every, int(self._delay))
                     ledger.step = worker.steps
                     ledger.start_planning(planner, per_step * replica.size * worker.sync_every, bool(self._balance))
-        if isinstance(data, Stream):
-            self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, data)
+        if stream is not None:
+            self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, stream)
         else:
             self._steps.samples = Samples(replica, self._link, ledger, per_step)
         return self._steps.samples
