@@ -2,12 +2,13 @@
 
 Imports cost each process of a job up to ten seconds of processor time, far more than a short training. Here one process
 does them once, when the first program comes, and forks for each. `python` gives the command that takes Python's place:
-it hands over its arguments, variables, folder and streams, and ends as the program does.
+it hands over its arguments, variables, folder, streams and namespaces, and ends as the program does.
 """
 
 from __future__ import annotations
 
 import atexit
+import ctypes
 import fcntl
 import gc
 import importlib
@@ -19,6 +20,7 @@ import select
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -41,16 +43,20 @@ ON_DEMAND = {
     "import lightning": r"lightning",
 }
 """Imports that few programs need, each done once the first program comes whose import lines match its pattern."""
+NAMESPACES = [Path("/proc/self/ns", kind) for kind in ("net", "uts", "mnt") if Path("/proc/self/ns", kind).exists()]
 
 
 @contextmanager
-def python(folder: Path) -> Iterator[list[str]]:
-    """The command that runs a program, or `-m` and a module, while the block lasts; `folder` is for its socket."""
+def python(folder: Path, imports: str = "") -> Iterator[list[str]]:
+    """The command that runs a program, or `-m` and a module, while the block lasts; `folder` is for its socket.
+
+    `imports` are statements that precede all programs, besides those of `ALWAYS` and `ON_DEMAND`.
+    """
     path = str(folder / "socket")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        command = [sys.executable, __file__, str(listener.fileno())]
+        command = [sys.executable, __file__, str(listener.fileno()), imports]
         environment = {**os.environ, "OMP_NUM_THREADS": "1"}
         server = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], env=environment)
     with server:  # it ends when its input does
@@ -62,16 +68,18 @@ def hand_over(path: str, arguments: list[str]) -> int:
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(path)
         request = json.dumps([arguments, dict(os.environ), str(Path.cwd())]).encode()
-        socket.send_fds(connection, [len(request).to_bytes(4, "big")], [0, 1, 2])
+        namespaces = [os.open(namespace, os.O_RDONLY) for namespace in NAMESPACES]
+        socket.send_fds(connection, [len(request).to_bytes(4, "big")], [0, 1, 2, *namespaces])
         connection.sendall(request)
         return int.from_bytes(connection.recv(1) or b"\1", "big")
 
 
-def preload(program: Path) -> None:
-    """Import `ALWAYS`, and what `ON_DEMAND` has for this one."""
+def preload(program: Path, imports: str) -> None:
+    """Import `ALWAYS`, the `imports`, and what `ON_DEMAND` has for this one."""
     known = len(sys.modules)
     for name in ALWAYS:
         importlib.import_module(name)
+    exec(imports, {})
     text = program.read_text() if program.suffix == ".py" and program.is_file() else ""
     for statement, pattern in ON_DEMAND.items():
         if re.search(rf"^\s*(from|import) .*({pattern})", text, re.MULTILINE):
@@ -85,7 +93,7 @@ def preload(program: Path) -> None:
         inspect.modulesbyfile["<frozen runpy>"] = "runpy"
 
 
-def serve(listener: socket.socket) -> list[str]:
+def serve(listener: socket.socket, imports: str) -> list[str]:
     """Fork a process for each program that is handed over. Returns in that process, with the arguments."""
     sys.path[0] = str(Path(__file__).parents[1])  # beside this file is a folder `kvstore` too
     gc.disable()  # imports make next to no garbage
@@ -93,14 +101,14 @@ def serve(listener: socket.socket) -> list[str]:
         if sys.stdin in select.select([listener, sys.stdin], [], [])[0]:
             os._exit(0)
         connection, _ = listener.accept()
-        size, files, _, _ = socket.recv_fds(connection, 4, 3)
+        size, files, _, _ = socket.recv_fds(connection, 4, 3 + len(NAMESPACES))
         try:
             with connection.makefile("rb") as incoming:
                 arguments, variables, folder = json.loads(incoming.read(int.from_bytes(size, "big")))
         except (OSError, ValueError):  # who asked was killed
             _close(connection, files)
             continue
-        preload(Path(folder, arguments[0]))
+        preload(Path(folder, arguments[0]), imports)
         gc.freeze()  # else each program's collections would walk, and so copy, all that was imported
         if os.fork() == 0:
             gc.enable()
@@ -119,14 +127,30 @@ def serve(listener: socket.socket) -> list[str]:
         os._exit(0)
     fcntl.fcntl(connection, fcntl.F_SETOWN, os.getpid())  # SIGIO ends this process with the one that asked
     fcntl.fcntl(connection, fcntl.F_SETFL, fcntl.fcntl(connection, fcntl.F_GETFL) | os.O_ASYNC)
+    _enter(files[3:])
+    if select.select([connection], [], [], 0)[0]:  # who asked was killed before that
+        os._exit(1)
     connection.detach()
-    for place, file in enumerate(files):
+    for place, file in enumerate(files[:3]):
         os.dup2(file, place)
         os.close(file)
     os.environ.clear()
     os.environ.update(variables)
     os.chdir(folder)
     return list(arguments)
+
+
+def _enter(namespaces: list[int]) -> None:
+    """Move to the network, host name and mounts of the process that asked, where they differ."""
+    differing = [
+        file for file, own in zip(namespaces, NAMESPACES, strict=True) if os.fstat(file).st_ino != own.stat().st_ino
+    ]
+    for file in differing:
+        if ctypes.CDLL(None, use_errno=True).setns(file, 0):
+            raise OSError(ctypes.get_errno(), "cannot enter a namespace")
+        tempfile.tempdir = None  # the one that the imports found may not exist there
+    for file in namespaces:
+        os.close(file)
 
 
 def _close(connection: socket.socket, files: list[int]) -> None:
@@ -203,6 +227,6 @@ def _run(arguments: list[str]) -> Any:
 
 if __name__ == "__main__":
     if sys.argv[1].isdigit():
-        names = run(serve(socket.socket(fileno=int(sys.argv[1]))))
+        names = run(serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2]))
     else:
         sys.exit(hand_over(sys.argv[1], sys.argv[2:]))
