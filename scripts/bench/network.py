@@ -17,9 +17,11 @@ import signal
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +34,7 @@ BUFFER = 0.1
 """Seconds of traffic that queue before a link with latency; further packets are dropped."""
 _STOCK_BUFFERS = "net.ipv4.tcp_rmem=4096\t131072\t6291456 net.ipv4.tcp_wmem=4096\t16384\t4194304"
 _NAMESPACES = Path("/run/netns")
+_KILL_SECONDS = 30.0
 _TUN = Path("/dev/net/tun")
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF = 0x400454CA
@@ -266,6 +269,19 @@ class Hosts:
             )
         return self.started[-1]
 
+    def pids(self, host: int) -> set[int]:
+        """Return the processes on a host, whoever started them."""
+        listed = subprocess.run(["ip", "netns", "pids", self._network.host(host)], capture_output=True, check=False)
+        return set(map(int, listed.stdout.split())) - {os.getpid()}
+
+    def kill(self, host: int) -> None:
+        """Kill all processes on a host. They are suspended first, so that none reacts to the end of another."""
+        deadline = time.monotonic() + _KILL_SECONDS
+        while (pids := self.pids(host)) and time.monotonic() < deadline:
+            for number, pid in product((signal.SIGSTOP, signal.SIGKILL), pids):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, number)
+
 
 @contextmanager
 def hosts(network: Network, **variables: str) -> Iterator[Hosts]:
@@ -277,10 +293,7 @@ def hosts(network: Network, **variables: str) -> Iterator[Hosts]:
         for process in job.started:
             process.kill()
         for rank in range(network.workers):
-            listed = subprocess.run(["ip", "netns", "pids", network.host(rank)], capture_output=True, check=False)
-            for pid in set(map(int, listed.stdout.split())) - {os.getpid()}:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            job.kill(rank)
         for process in job.started:
             process.wait()
             for pipe in filter(None, (process.stdin, process.stdout)):
