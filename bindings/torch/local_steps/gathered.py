@@ -1,8 +1,8 @@
 """Shows the leader's worker whole tensors of a model that is sharded over the replica.
 
 A tensor is gathered into the leader's host memory when the worker first asks for it within a call. At the end of that
-call it is scattered, if the worker has written it, and freed. It passes through each device alone, so a device needs
-room for one more parameter. Followers keep nothing.
+call it is scattered, if the worker has written it. Tensors pass through the devices one by one, so a device needs room
+for one more parameter. The leader keeps its memory for the trained parameters, and frees that for frozen ones.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class GatheredParameters:
         self._parameters = parameters
         self._replica = replica
         self._trained: dict[str, Tensor] | None = None
+        """None unless they have been gathered since the shards last changed."""
         self._frozen: dict[str, Tensor] = {}
+        self._memory: dict[str, Tensor] = {}
+        """The tensors into which the trained parameters are gathered."""
         self._received: dict[str, Tensor] = {}
         """The result of the request that is running."""
         self._loaded: dict[str, Tensor] = {}
@@ -97,7 +100,7 @@ class GatheredParameters:
             self._frozen = {}
 
     def release(self) -> None:
-        """Free the whole tensors. Call it before the shards can change."""
+        """Mark the whole tensors as out of date. Call it before the shards can change."""
         self._trained = None
         self._frozen = {}
 
@@ -132,6 +135,7 @@ class GatheredParameters:
             self._received = {}
 
     def _gather_own(self, names: list[str], loaded: bool) -> None:
+        self._memory = {name: memory for name, memory in self._memory.items() if name in self._parameters.tensors}
         for name in names:
             tensor = self._own(name)
             local = _local(tensor)
@@ -139,7 +143,16 @@ class GatheredParameters:
                 local = self._loaded.pop(name, local)
             whole = _all_gather(tensor, local)
             if self._replica.position == 0:
-                self._received[name] = nn.Parameter(whole.to("cpu", copy=True), tensor.requires_grad)
+                self._received[name] = self._host_tensor(name, tensor)
+                self._received[name].detach().copy_(whole)
+
+    def _host_tensor(self, name: str, like: Tensor) -> Tensor:
+        host = self._memory.get(name)
+        if host is None or (host.shape, host.dtype) != (like.shape, like.dtype):
+            host = nn.Parameter(torch.empty(like.shape, dtype=like.dtype, device="cpu"), requires_grad=False)
+        if name in self._parameters.tensors:
+            self._memory[name] = host
+        return host.requires_grad_(like.requires_grad)
 
     def _scatter_own(self, names: list[str]) -> None:
         gathered = self._frozen | (self._trained or {})

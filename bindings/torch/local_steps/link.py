@@ -116,7 +116,7 @@ class WorkerLink:
     def close(self) -> None:
         if self.worker is not None:
             del self.edits  # it would keep the worker and its copy of the model alive
-        self.worker = self.process_edits = None
+        self.worker = self.process_edits = self._gathered = None
         self.requests.clear()
         self.is_closed = True
 
