@@ -1,12 +1,14 @@
 """FSDP2 under the Trainer and accelerate, on machines that are workers of `gradkv launch` and differ in size."""
 
 import importlib
+import json
 import os
 import sys
 
 import torch
 from peft import LoraConfig, get_peft_model
 from probes import run_checks
+from transformers import TrainerCallback
 
 from kvstore.bindings.huggingface import LocalStepsCallback
 from tests.bindings.torch.local_steps.sharded_replicas import Machine
@@ -48,6 +50,20 @@ def check_accelerate_ends_with_one_model_and_resumes():
     assert torch.equal(loop.run(fsdp.SAVED, fsdp.STEPS), final)
 
 
+def train_with_periodic_checkpoints():
+    """The test launches it twice. Each process records the job's step and its optimizer's when training begins."""
+    callback, began = LocalStepsCallback(sync_every=2, share_data=True), []
+
+    class Start(TrainerCallback):
+        def on_step_begin(self, args, state, control, optimizer, **others):
+            if not began:
+                began.extend([state.global_step, sorted({int(one["step"]) for one in optimizer.state.values()})])
+
+    os.chdir(machine.folder)
+    machine.assert_same_on_all(fsdp.trained(callback, Start(), max_steps=6, name=f"disk {machine.number}"), "periodic")
+    (machine.folder / f"result{machine.number}.{machine.position}").write_text(json.dumps(began))
+
+
 if __name__ == "__main__":
     machine = Machine(sys.argv[1], int(os.environ["DMLC_WORKER_ID"]))
     os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(machine.position))
@@ -55,5 +71,8 @@ if __name__ == "__main__":
     fsdp = importlib.import_module("fsdp_job")  # it reads the rank
     fsdp.allow_fsdp_on_cpus()
     fsdp.crossing = list  # no process group spans machines
-    run_checks(globals())
+    if sys.argv[2] == "periodic":
+        train_with_periodic_checkpoints()
+    else:
+        run_checks(globals())
     machine.leave()

@@ -9,7 +9,7 @@ pytest.importorskip("peft", reason="pip install '.[huggingface]' in a clone")
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
-from tests.bindings.torch.local_steps.test_sharded import launch
+from tests.bindings.torch.local_steps.test_sharded import launch, results
 
 JOB = Path(__file__).with_name("fsdp_job.py")
 LAUNCHED_JOB = Path(__file__).with_name("fsdp_launched_job.py")
@@ -26,6 +26,15 @@ def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded):
         launch(["-n", "2"], [*preloaded, *arguments], "fsdp2,fsdp3")
 
     assert_passes(request, LAUNCHED_JOB, start, 5)
+
+
+def test_a_launched_trainer_resumes_every_shard_from_a_periodic_checkpoint(tmp_path, preloaded):
+    options = ["-n", "2", "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "2"]
+    for run in ("first", "second"):
+        (tmp_path / run).mkdir()
+        launch(options, [*preloaded, LAUNCHED_JOB, tmp_path / run, "periodic"], "fsdp2,fsdp2")
+    assert list(results(tmp_path / "first").values()) == [[0, []]] * 4
+    assert list(results(tmp_path / "second").values()) == [[4, [4]]] * 4
 
 
 @pytest.mark.parametrize(
