@@ -11,6 +11,7 @@ import logging
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -305,6 +306,12 @@ def check_fsdp():
     net = model(rank // 2)
     fully_shard(net[0], mesh=mesh["devices"])
     fully_shard(net, mesh=mesh["devices"])
+    periodic = mock.patch.dict(os.environ, KVSTORE_CHECKPOINT_DIR=str(FOLDER / "periodic"))
+    with periodic, pytest.raises(kvstore.ConfigError, match=r"periodic checkpoints do not cover .* `gradkv launch`"):
+        LocalSteps(net, **EXACT)
+    for name, value in ("balance", True), ("round_deadline", 5):
+        with pytest.raises(kvstore.ParameterError, match=rf"{name}: .* under torchrun alone.* `gradkv launch`"):
+            LocalSteps(net, **EXACT, **{name: value})
     optimizer = sgd(net)
     local = LocalSteps(net, **EXACT)
     train(net, optimizer, local, 6)
