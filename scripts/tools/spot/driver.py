@@ -68,7 +68,7 @@ def evaluate(loop: str, models: Iterable[Path], folder: Path, python: Sequence[s
 def run(plan: Plan, folder: Path, python: Sequence[str] = (sys.executable,)) -> Outcome:
     """Run the job in an empty folder, which keeps the disks and the output. Raises RunError."""
     variables = {"KVSTORE_DEAD_AFTER": str(DEAD_AFTER), "KVSTORE_DASHBOARD": "off", "PYTHONUNBUFFERED": "1"}
-    with machines(len(plan.all_sizes), folder, **variables) as made:
+    with machines(len(plan.all_sizes), folder, plan.link, **variables) as made:
         return _Driver(plan, folder, made, python).run()
 
 
@@ -76,7 +76,7 @@ class _Driver:
     def __init__(self, plan: Plan, folder: Path, made: list[Machine], python: Sequence[str]) -> None:
         self._plan, self._folder, self._machines, self._python = plan, folder, made, python
         self._first = made[FIRST]
-        self._history, self._gate = History(folder), Gate(plan.epochs, plan.settings)
+        self._history, self._gate = History(folder), Gate(plan.epochs, plan.settings, plan.pretrained)
         self._outcome = Outcome(plan, self._history)
         self._present: set[int] = set()
         """The machines that are expected to train."""

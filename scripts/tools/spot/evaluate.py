@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM
 
-from scripts.tools.spot.task import make_dataset, make_model
+from scripts.tools.spot.task import make_held_out, make_model
 
 
 def load(loop: str, folder: str) -> Any:
@@ -32,7 +32,7 @@ def digest(model: Any) -> str:
 
 
 def main(loop: str, *folders: str) -> None:
-    batch = torch.utils.data.default_collate(make_dataset())
+    batch = torch.utils.data.default_collate(make_held_out())
     with torch.no_grad():
         untrained = make_model()(**batch).loss.item()
         models = [load(loop, folder) for folder in folders]

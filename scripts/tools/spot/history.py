@@ -18,7 +18,7 @@ class Gate(msgspec.Struct):
     """What the driver tells the training processes.
 
     Attributes:
-        epochs, settings: of the plan.
+        epochs, settings, pretrained: of the plan.
         run: how often the job has been restarted.
         step: a process waits before this step of the job, and before later ones.
         may_finish: otherwise a process waits before `LocalSteps.finish`.
@@ -27,6 +27,7 @@ class Gate(msgspec.Struct):
 
     epochs: int
     settings: dict[str, Any]
+    pretrained: str = ""
     run: int = 0
     step: int = 0
     may_finish: bool = False

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from scripts.bench.network import Hosts, Network, execute, hosts, made
+from scripts.bench.network import PROFILES, Hosts, Link, Network, execute, hosts, made
 from scripts.tools.spot.history import FOLDER, MACHINE
 from scripts.tools.spot.plan import FIRST
 
@@ -82,9 +82,9 @@ def environment(folder: Path) -> dict[str, str]:
 
 
 @contextmanager
-def machines(count: int, folder: Path, **variables: str) -> Iterator[list[Machine]]:
+def machines(count: int, folder: Path, link: str | None = None, **variables: str) -> Iterator[list[Machine]]:
     """Yield machines that are switched off. At the end their processes are killed, and their disks stay."""
     nat = {number: PORT if number == FIRST else None for number in range(count)}
-    network = Network(f"spot-{secrets.token_hex(4)}", count, nat=nat)
+    network = Network(f"spot-{secrets.token_hex(4)}", count, PROFILES[link] if link else Link(), nat)
     with made(network), hosts(network, **environment(folder), **variables) as all_hosts:
         yield [Machine(number, network, all_hosts, folder) for number in range(count)]

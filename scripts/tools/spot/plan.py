@@ -10,6 +10,8 @@ SAMPLES = 1200
 BATCH_SIZE = 4
 SYNC_EVERY = 5
 LEARNING_RATE = 0.003
+TOKENS = "tokens.safetensors"
+"""It has `SAMPLES` different rows under 'train', and some under 'held_out'."""
 
 LOOPS = ("bare", "trainer", "sft", "accelerate", "lightning")
 PYTHON = 0
@@ -62,7 +64,10 @@ class Event:
 
 @dataclass(frozen=True)
 class Plan:
-    """`sizes`: of the machines that start the job. `settings`: for `LocalSteps`. `seconds`: the minimum duration."""
+    """`sizes`: of the machines that start the job. `settings`: for `LocalSteps`. `seconds`: the minimum duration.
+
+    `link`: the name of each machine's link, if it is limited. `pretrained`: a folder with a model and its `TOKENS`.
+    """
 
     loop: str
     sizes: tuple[int, ...]
@@ -72,6 +77,8 @@ class Plan:
     max_restarts: int = 3
     checkpoint_every: int | None = None
     seconds: float = 0.0
+    link: str | None = None
+    pretrained: str = ""
 
     @property
     def all_sizes(self) -> tuple[int, ...]:
