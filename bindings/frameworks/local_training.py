@@ -188,8 +188,12 @@ class LocalTraining(LifeCycle):
         return self.local.stats()
 
     def save(self, directory: Path) -> None:
-        """All processes of a replica call it together, but no replica waits for another."""
-        self.local.save_checkpoint(directory, *self._training.replica_state())
+        """All processes of a replica call it together, but no replica waits for another.
+
+        A replica that is a process group of its own has a framework of its own, which decides when it saves.
+        """
+        strict = self.local.group_spans_replicas
+        self.local.save_checkpoint(directory, *self._training.replica_state(), strict=strict)
 
     def restore(self, directory: Path | None, steps: int, strict: bool) -> None:
         """A replica that is a process group of its own may lack its files. All then continue from the first one's."""

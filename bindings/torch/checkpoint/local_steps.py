@@ -96,10 +96,10 @@ class _Participant:
 
 
 class CheckpointWriter(_Participant):
-    def save(self, directory: Path) -> None:
+    def save(self, directory: Path, strict: bool) -> None:
         """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
         self._replica.barrier("save_checkpoint")
-        self._write(directory, announce=True)
+        self._write(directory, announce=strict)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the files of all processes on rank 0, and at least this process's on the others."""

@@ -411,7 +411,7 @@ class LocalSteps:
         """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
         self._refresh(model)
 
-    def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any) -> None:
+    def save_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
         """Save all that a new job needs to continue bit for bit, at any step. Frozen parameters are not included.
 
         Each process writes only files of its own, so machines need not share the directory. It may hold other files.
@@ -421,12 +421,13 @@ class LocalSteps:
         Args:
             stateful_objects: objects with `state_dict` whose state differs between replicas, such as the inner
                 optimizer. The default is those of `register_state`.
+            strict: False lets other replicas save at other steps, or not at all. Load with `strict=False` then.
 
         Raises:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
         self._refresh()
-        self._checkpoints.writer(stateful_objects).save(Path(directory))
+        self._checkpoints.writer(stateful_objects).save(Path(directory), strict)
 
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
         """Restore the weights, buffers, objects, step count, outer optimizer and codec state of `save_checkpoint`.

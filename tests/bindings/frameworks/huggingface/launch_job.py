@@ -65,7 +65,9 @@ def check_accelerate_resumes_where_the_first_machine_does():
 
 
 def check_workers_may_save_at_different_steps():
-    assert torch.equal(trained(**{"save_steps": 3} if kv.rank == 0 else {}), trained())
+    with warnings_logged() as warnings:
+        assert torch.equal(trained(**{"save_steps": 3} if kv.rank == 0 else {}), trained())
+    assert not any("is incomplete" in text for text in warnings)
 
 
 def check_all_end_with_the_best_model_of_rank_0():
