@@ -52,7 +52,9 @@ class RegisteredState:
         for stateful in objects:
             if not hasattr(stateful, "state_dict"):
                 raise refused("register_state", type(stateful).__name__, "objects with state_dict and load_state_dict")
-            label = "the model" if isinstance(stateful, NamedTensors) else type(stateful).__name__
+            label = getattr(stateful, "stands_for", type(stateful).__name__)  # see `PerProcess`
+            if isinstance(stateful, NamedTensors):
+                label = "the model"
             if isinstance(stateful, torch.optim.Optimizer):
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 stateful = getattr(stateful, "wrapped", stateful)
@@ -117,7 +119,7 @@ class RegisteredState:
                 deserialize_into(stateful, checkpoint.registered[name], f"the entry for {label} in {source}")
                 log.warning("%s, and loads the state of %s from %s", intro, label, source)
                 return
-        if not is_schedule(stateful):  # that can be recomputed, see `ScheduleCatchUp`
+        if not is_schedule(stateful):  # that can be recomputed, see `Schedules`
             log.warning("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
 
     @cached_property

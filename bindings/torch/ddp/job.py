@@ -21,11 +21,11 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, Steps, fini
 from kvstore.bindings.torch.ddp.connect import LEADER_TIMEOUT, lone_channel
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.store_channel import KEY_PREFIX, StoreChannel
+from kvstore.bindings.torch.launched import worker_name
 from kvstore.bindings.torch.store import open_store
 from kvstore.config import ENVIRONMENT, read_config
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.factory import STORES
-from kvstore.launchers.guard import REMOTE_MARK
 from kvstore.launchers.place import start_timeout
 from kvstore.launchers.process_group import Rendezvous, new_subgroups, rank_and_size
 from kvstore.store import KVStore
@@ -73,7 +73,8 @@ def rank_in_job() -> RankInJob:
 def has_other_workers() -> bool:
     """Whether `gradkv launch` or `join` has started this process, in a job with room for several workers."""
     workers = os.environ.get(ENVIRONMENT["num_workers"], "").strip()
-    return _worker_name() is not None and workers not in ("", "1")
+    is_launched = worker_name() is not None and bool(os.environ.get(ENVIRONMENT["root_uri"]))
+    return is_launched and workers not in ("", "1")
 
 
 def find_job() -> Job | None:
@@ -90,7 +91,7 @@ def find_job() -> Job | None:
     if world not in _JOBS:
         config = read_config(os.environ, ())
         timeout = max(start_timeout(config), config.peer_timeout or 0.0)  # a rank may be busy, as before any collective
-        names = Rendezvous("codec_hook", _worker_name(), timeout).values(range(size), timeout)
+        names = Rendezvous("codec_hook", worker_name(), timeout).values(range(size), timeout)
         _JOBS[world] = None
         if len(set(names)) == 1:
             _JOBS[world] = Job(Channel(new_subgroups([range(size)], LEADER_TIMEOUT, "gloo")))
@@ -123,14 +124,6 @@ def refuse_sharding_under_launch() -> None:
             "under `gradkv launch` each machine has a process group of its own, and the gradients of FSDP2 are "
             "averaged only within one: use DDP or local steps, or start all machines with `torchrun --nnodes`"
         )
-
-
-def _worker_name() -> str | None:
-    """Return what identifies the worker that the launcher started. Its child processes inherit it."""
-    worker, remote = os.environ.get(ENVIRONMENT["worker_id"]), os.environ.get(REMOTE_MARK)
-    if not os.environ.get(ENVIRONMENT["root_uri"]) or not (worker or remote):
-        return None
-    return f"{worker} {remote}"
 
 
 class Job:
