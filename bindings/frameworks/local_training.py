@@ -16,10 +16,10 @@ from __future__ import annotations
 import inspect
 import logging
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -34,10 +34,14 @@ from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.sharding import independent_replicas
-from kvstore.errors import ParameterError, nearest_first
+from kvstore.bindings.torch.store import open_store
+from kvstore.errors import ConfigError, ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
+from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")
+
+Result = TypeVar("Result")
 
 _using_job: list[LocalSteps] = []
 """The job's servers serve one `LocalSteps`. The next run closes it, since a program may save after training."""
@@ -163,6 +167,51 @@ class LocalTraining(LifeCycle):
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
             log.warning(text, checkpoint, self.local.steps)
         return False
+
+    @property
+    def uneven_settings(self) -> list[str]:
+        """The settings in use with which replicas take different numbers of steps."""
+        return [name for name in ("balance", "round_deadline") if self._settings.get(name)]
+
+    def check_vote(self, option: str, is_used: bool) -> None:
+        """Check that all replicas can call `any_replica` at each round, for `option`. Every process calls it.
+
+        Raises:
+            MismatchError: only some replicas use the option.
+            ConfigError: a replica might miss a vote.
+        """
+        self._in_worker(lambda store: store.group.check_settings("Trainer", {option: is_used}))
+        if not is_used:
+            return
+        conflicts = self.uneven_settings
+        if self._in_worker(lambda store: store.checkpoints.workers_replaceable):
+            for name, default in (("delay", 0), ("fragments", 1)):
+                if self._settings.get(name, default) != default:
+                    conflicts.append(f"{name} in a job that workers can join")
+        if conflicts:
+            raise ConfigError(
+                f"{option} decides on each machine, and with {conflicts[0]} the machines cannot agree on a step at "
+                "which to stop: remove one of the two"
+            )
+
+    def any_replica(self, value: bool, topic: str) -> bool:
+        """Return whether any replica has passed True. Every process calls it after the step of a round."""
+
+        def gather(store: KVStore) -> bool:
+            group = store.group_at_round() if store.checkpoints.workers_replaceable else store.group
+            return any(group.all_gather(value, topic, bool).values())
+
+        return self._in_worker(gather)
+
+    def _in_worker(self, action: Callable[[KVStore], Result]) -> Result:
+        """Call `action` in the replica's first process. All of its processes get the result, or the error."""
+        replica, store = self.local.replica_group, None
+        if replica.size == 1:
+            store = self.local.kvstore
+        elif replica.position == 0:  # `local.kvstore` is only a view here
+            store = open_store(self._settings.get("kvstore", "dist_sync"))
+        result: Result = replica.run_on_all_ranks(lambda: None if store is None else action(store))[0]
+        return result
 
     def update_optimizers(self) -> None:
         """Pass on the optimizers that the framework has gained during the run. Call it before their first step."""

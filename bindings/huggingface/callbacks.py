@@ -30,6 +30,7 @@ from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of, optimizers_of
 from kvstore.bindings.huggingface.shared_data import SharedData
+from kvstore.bindings.huggingface.stopping import vote_on_early_stop
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.ddp.job import find_job
@@ -327,6 +328,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
             _check_common_steps(args, state, self._settings, self._cycle.sync_every)
         else:
             self._register_buffers(args, model)
+            if run is not None and local.num_replicas > 1:
+                vote_on_early_stop(run, self._cycle)
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
             self._extend(run)

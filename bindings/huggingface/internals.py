@@ -11,6 +11,7 @@
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
 | `callback_handler` | read, and given a new scheduler | nothing else lists the callbacks |
+| its events, and an `EarlyStoppingCallback`'s | wrapped | no callback is sure to run after the others |
 | `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
@@ -148,6 +149,10 @@ class TrainerRun(Patches):
     def around_training_step(self, wrapper: Callable[..., Any]) -> None:
         """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""
         self._extend("training_step", wrapper)
+
+    def around_event(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Turn an event of all callbacks into `wrapper(method, *args, **kwargs)`, which returns the control."""
+        self.wrap(self.trainer.callback_handler, name, wrapper)
 
     def around_collective(self, name: str, wrapper: Callable[..., Any]) -> None:
         """Turn calls of a method of the Trainer's accelerator into `wrapper(method, *args, **kwargs)`."""
