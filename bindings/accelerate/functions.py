@@ -31,6 +31,8 @@ from kvstore.errors import ConfigError
 
 log = logging.getLogger("kvstore")
 
+_WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
+
 
 def compress_gradients(
     accelerator: Any, model: nn.Module, compression_params: Compression = AUTO, *, exempt: Patterns = ()
@@ -236,7 +238,19 @@ class LocalStepsHandle:
     def _before_step(self) -> None:
         if self._cycle is not None:
             self._extension.before_training()
+            if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
+                self._decouple_loader(self._cycle.uneven_settings[0])
             self._cycle.local.schedules.before_update()
+
+    def _decouple_loader(self, setting: str) -> None:
+        """Replicas reach a batch at different steps, so a loader that waits for all of them would block a round."""
+        loader = internals.active_loader(self._accelerator)
+        if internals.dispatches_batches(loader):
+            raise ConfigError(
+                f"{setting} lets replicas take different numbers of steps, but rank 0 broadcasts each batch of this "
+                f"loader to all of them: use share_data, or pass {_WITHOUT_DISPATCHING}"
+            )
+        internals.stop_synchronizing_generators(self._extension.patches, loader)
 
     def _step(self) -> None:
         self._steps += 1
@@ -282,9 +296,8 @@ def _ddp_of(accelerator: Any, model: nn.Module) -> list[nn.Module] | None:
 
 
 def _warn_of_setup(prepared: internals.Prepared, module: nn.Module, local: LocalSteps) -> None:
-    remedy = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
     if local.group_spans_replicas:
-        checks.warn_of_dispatching(prepared.loaders, remedy)
+        checks.warn_of_dispatching(prepared.loaders, _WITHOUT_DISPATCHING)
     own = set(module.parameters())
     if any(p.requires_grad and p not in own for model in prepared.models for p in model.parameters()):
         log.warning(

@@ -8,6 +8,7 @@
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
 | `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
+| `gradient_state.active_dataloader`, its `rng_types` | read; cleared | each pass would begin with a broadcast |
 | the class `BatchSamplerShard` | recognized | a prepared loader keeps no reference to the original |
 | `state.parallelism_config`, `device_mesh` | set, in a Trainer | the accelerator exists before a callback is called |
 | PyTorch's `DefaultSavePlanner` | replaced during a save | accelerate takes no planner for sharded state dicts |
@@ -85,6 +86,18 @@ def prepared(accelerator: Any) -> Prepared:
 def dispatches_batches(loader: Any) -> bool:
     """Whether rank 0 reads all batches of a prepared data loader, and broadcasts them."""
     return isinstance(loader, sys.modules["accelerate"].data_loader.DataLoaderDispatcher)
+
+
+def active_loader(accelerator: Any) -> Any:
+    """Return the prepared data loader that the script is iterating over, or None."""
+    require("accelerate", accelerator, "gradient_state.active_dataloader")
+    return accelerator.gradient_state.active_dataloader
+
+
+def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
+    """Omit the broadcast with which a prepared loader begins each pass. Generators that are equal stay equal."""
+    if getattr(loader, "rng_types", None) is not None:
+        patches.set(loader, "rng_types", None)
 
 
 def unsharded_batch_sampler(loader: Any) -> Any:
