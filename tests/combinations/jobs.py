@@ -1,0 +1,168 @@
+"""Starts the jobs in which machine.py trains, and judges the reports of a run."""
+
+import getpass
+import json
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from tests.server.command.remote import GRADKV, TOKEN, Commands, ssh
+
+SCRIPT = Path(__file__).with_name("machine.py")
+VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+RATE = 0.1
+
+
+@dataclass
+class Run:
+    """One training in one loop, which checks that loop's cells in `rows`.
+
+    refused: a pattern of the error with which the run has to end. None: it has to train.
+    options: for machine.py.
+    has_reason: False for an error that is only a symptom.
+    """
+
+    loop: str
+    rows: list[str]
+    refused: str | None = None
+    options: dict = field(default_factory=dict)
+    has_reason: bool = True
+
+    @property
+    def verdict(self):
+        if self.refused is None:
+            return "works"
+        return "refused" if self.has_reason else "fails"
+
+    @property
+    def steps(self):
+        return self.options.get("steps", 24 if "early_stopping" in self.options else 16)
+
+
+@dataclass
+class Job:
+    """Its machines make the runs in order.
+
+    start: "torchrun" for one process group, "ssh" for `launch -H`, or "join" for `launch` and `join`.
+        "workers" is as "join", but each process of the first machine is a worker.
+    sizes: the processes of each machine.
+    then: a job that follows in the same folder.
+    """
+
+    start: str
+    runs: list[Run]
+    flags: str = ""
+    sizes: tuple[int, ...] = (1, 1)
+    then: "Job | None" = None
+
+    @property
+    def all_runs(self):
+        return self.runs + (self.then.all_runs if self.then else [])
+
+    def check(self, python, folder):
+        options = [{"loop": run.loop, "steps": run.steps, **run.options} for run in self.runs]
+        (folder / "runs.json").write_text(json.dumps(options))
+        with Commands() as commands:
+            commands.LIMIT = 500
+            machines = getattr(self, f"_start_by_{self.start}")(commands, python, folder)
+            for machine in machines:
+                machine.printed += machine.process.stdout.read()
+            output = "\n".join(machine.printed for machine in machines)
+            assert [machine.process.wait() for machine in machines] == [0] * len(machines), output
+        failures = []
+        for number, run in enumerate(self.runs):
+            paths = sorted(folder.glob(f"report.{number}.*"))
+            assert len(paths) == sum(self.sizes), output
+            reports = [json.loads(path.read_text()) for path in paths]
+            try:
+                assert_refused(run, reports) if run.refused else assert_trained(run, reports)
+            except AssertionError as error:
+                failures.append(f"{run}: {error}")
+            for path in paths:
+                path.unlink()
+        assert not failures, "\n\n".join(failures)
+        if self.then:
+            self.then.check(python, folder)
+
+    def _script(self, python, folder, machine):
+        script = [*python, str(SCRIPT), str(folder)]
+        if self.sizes[machine] == 1 or self.start == "workers":
+            return script
+        torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --no-python --nproc-per-node"
+        return [*python, *torchrun.split(), str(self.sizes[machine]), *script]
+
+    def _launch(self, commands, python, folder, *options):
+        flags = [flag.replace("FOLDER", str(folder)) for flag in self.flags.split()]
+        launch = [*GRADKV, "launch", "--dashboard", "off", *options, *flags]
+        return commands.start(*launch, "--", *self._script(python, folder, 0), **VARIABLES)
+
+    def _start_by_torchrun(self, commands, python, folder):
+        return [commands.start(*self._script(python, folder, 0), **VARIABLES)]
+
+    def _start_by_join(self, commands, python, folder):
+        has_joiner = self.runs[0].options.get("joiner")
+        workers = "-n 2 --remote-workers 1"
+        if has_joiner or len(self.sizes) == 1:
+            workers = "-n 1"
+        elif self.start == "workers":
+            workers = f"-n {sum(self.sizes)} --remote-workers 1"
+        launcher = self._launch(commands, python, folder, *workers.split(), "--host", "127.0.0.1")
+        if len(self.sizes) == 1:
+            return [launcher]
+        token = launcher.expect(TOKEN)[0]
+        if has_joiner:
+            launcher.expect("waits for a joiner")
+        join = [*GRADKV, "join", token, "--", *self._script(python, folder, 1)]
+        return [launcher, commands.start(*join, MACHINE="remote", KVSTORE_TRANSPORT="tcp", **VARIABLES)]
+
+    _start_by_workers = _start_by_join
+
+    def _start_by_ssh(self, commands, python, folder):
+        port = re.search(r"-p (\d+)", " ".join(ssh(commands, folder).process.args))[1]
+        client = f"ssh -F none -p {port} -i {folder}/user -o IdentityAgent=none"
+        client += f" -o UserKnownHostsFile={folder}/known_hosts"
+        hosts = f"localhost,{getpass.getuser()}@127.0.0.1"
+        return [self._launch(commands, python, folder, "-H", hosts, "--ssh-command", client, "-x", "PYTHONPATH")]
+
+
+def assert_refused(run, reports):
+    """Every process has the reason, and none has taken a step."""
+    for report in reports:
+        assert re.search(run.refused, report["error"] or "no error"), report["error"]
+        assert not any("rate" in batch for batch in report["batches"]), "the optimizer has taken a step"
+
+
+def assert_trained(run, reports):
+    first, options = reports[0], run.options
+    assert [report["error"] for report in reports] == [None] * len(reports), [report["error"] for report in reports]
+    assert all(report["weights"] == first["weights"] for report in reports), "the models differ"
+    ends = [report["end"] for report in reports]
+    assert ends == [options.get("end", run.steps)] * len(reports), f"the last steps are {ends}"
+    if options.get("best"):
+        assert first["weights"] == first["evaluated"][str(options.get("best_step", 8))], "not the best model"
+    if options.get("resumes"):
+        assert all(report["batches"][0]["step"] > 0 for report in reports), "the job has started over"
+
+    is_uneven = options.get("late") or options.get("settings", {}).get("balance")
+    for report in reports:
+        batches = report["batches"]
+        if options.get("joiner") and not report["is_first"]:
+            batches = batches[1:]  # its first step is discarded
+            assert batches[0]["step"] > 0
+        rates = [batch["rate"] for batch in batches]
+        assert rates == pytest.approx([RATE * (1 - batch["step"] / run.steps) for batch in batches]), rates
+        if is_uneven and not report["is_first"]:
+            assert len(batches) < run.steps, "the straggler has taken every step"
+        if not options.get("late"):  # under load, any round may miss a short deadline
+            own = _samples([report]) - _samples(other for other in reports if other is not report)
+            assert "samples" in options or any(first["weights"][0][sample] for sample in own), "it has not counted"
+
+    if not (options.get("late") or options.get("joiner") or "samples" in options):
+        count = sum(len(batch["samples"]) for report in reports for batch in report["batches"])
+        assert len(_samples(reports)) == count, "samples were drawn twice within an epoch"
+
+
+def _samples(reports):
+    return {sample for report in reports for batch in report["batches"] for sample in batch["samples"]}
