@@ -456,6 +456,8 @@ class LocalStepsCallback(_Callback[LocalTraining]):
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
         if "train_loss" in logs:  # the final summary includes the last round
             self._finish()
+            if self._data is not None:
+                self._data.correct_summary(logs)
         super()._add_metrics(interval, logs)
 
     def _flush(self) -> None:

@@ -86,6 +86,13 @@ class SharedData:
             self._completed_epochs = math.floor(state.epoch)
             control.should_epoch_stop = True
 
+    def correct_summary(self, logs: dict[str, Any]) -> None:
+        """The Trainer derives its number of samples from the `max_steps` that it was given in place of epochs."""
+        if self._epochs is not None and "train_steps_per_second" in logs:
+            args = self._trainer.args
+            per_step = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+            logs["train_samples_per_second"] = round(logs["train_steps_per_second"] * per_step, 3)
+
     def close(self) -> None:
         self._patches.close()
 

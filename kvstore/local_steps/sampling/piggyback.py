@@ -90,7 +90,7 @@ class LedgerPiggyback(Piggyback):
         self.step = 0
         self._planner: Planner | None = None
         self._throughput = 0
-        self._measures_throughput = False
+        self._is_balanced = False
         self._initial_throughputs: Mapping[int, int] = {}
 
     def start_planning(self, planner: Planner, throughput: int, is_balanced: bool) -> None:
@@ -100,7 +100,7 @@ class LedgerPiggyback(Piggyback):
         """
         kv = self._kv
         kv.group.check_settings("share_data", {"epochs": planner.epochs, "steps": planner.steps})
-        self._planner, self._throughput, self._measures_throughput = planner, throughput, is_balanced
+        self._planner, self._throughput, self._is_balanced = planner, throughput, is_balanced
         gathered = kv.group.all_gather(throughput, "the workers' batch sizes", int)
         # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
         agreed = kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + "batch sizes", list[tuple[int, int]])
@@ -129,10 +129,7 @@ class LedgerPiggyback(Piggyback):
         self._arrived = None
         reader, row = self.reader, self.own[self._kv.rank]
         if self._planner is not None and reader.ledger.plan is not None:
-            throughput = self._throughput
-            if self._measures_throughput and reader.speed:
-                throughput = reader.speed
-            row[self._ledger_columns :] = plan.row(reader.ledger.plan, Report(self.step, throughput, len(reader.drawn)))
+            row[self._ledger_columns :] = plan.row(reader.ledger.plan, self._report(self._planner))
         row[: self._ledger_columns] = reader.row(self._share_in_flight)
         return self.own
 
@@ -170,6 +167,13 @@ class LedgerPiggyback(Piggyback):
         else:
             self.reader, self._arrived = self.reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
         self._set_ledger(self.reader.ledger)
+
+    def _report(self, planner: Planner) -> Report:
+        step, throughput = self.step, self._throughput
+        if self._is_balanced:
+            step += -step % planner.sync_every  # a slow worker's step counts for several, and rounds are at multiples
+            throughput = self.reader.speed or throughput
+        return Report(step, throughput, len(self.reader.drawn))
 
     def _set_ledger(self, ledger: Ledger) -> None:
         self.reader.ledger = ledger

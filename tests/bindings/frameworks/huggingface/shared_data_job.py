@@ -69,6 +69,8 @@ def check_the_trainer_has_the_steps_epochs_and_rates_of_plain_ddp():
     assert events.rates == plain.rates
     assert [log["step"] for log in trainer.state.log_history if "loss" in log] == [6, 12]
     assert (trainer.args.max_steps, trainer.args.ignore_data_skip, trainer.state.max_steps) == (-1, False, 12)
+    summary = trainer.state.log_history[-1]
+    assert summary["train_samples_per_second"] == pytest.approx(8 * summary["train_steps_per_second"], rel=0.01)
 
 
 def check_max_steps_ends_the_trainer_within_an_epoch():

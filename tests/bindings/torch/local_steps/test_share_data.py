@@ -9,6 +9,8 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.sampling.plan import Planner
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.test_catch_up import replace
 
@@ -141,6 +143,34 @@ def test_with_balance_the_job_still_ends_when_the_data_has_been_seen(make_job):
     scripts = make_job(2).parallel(lambda store: Script(store, balance=True).train())
     assert len(counts(*(script.seen.values() for script in scripts))) == SIZE
     assert scripts[0].net.bias.tolist() == scripts[1].net.bias.tolist()
+
+
+def test_stragglers_of_different_speeds_have_the_same_rates(make_job, monkeypatch):
+    """The fastest worker is lost, so no other's step precedes a round directly."""
+
+    def fixed_speeds(self):
+        self.own[self._rank] = (4, 2, 1)[self._rank]
+        return self.own
+
+    def train(store):
+        script = Script(store, balance=True).train(until=10 if store.rank == 0 else None)
+        if store.rank == 0:
+            store._leave(failed=True)
+        return script
+
+    monkeypatch.setattr(Balancer, "before_round", fixed_speeds)
+    starts = []
+    after_round = Planner.after_round
+
+    def record_start(*arguments):
+        plan = after_round(*arguments)
+        starts.append(plan.start)
+        return plan
+
+    monkeypatch.setattr(Planner, "after_round", record_start)
+    _, one, other = make_job(3, min_workers=1).parallel(train)
+    assert 12 in starts and all(start % EVERY == 0 for start in starts)
+    assert other.rates == pytest.approx({step: one.rates[step] for step in other.rates})
 
 
 def alone():
