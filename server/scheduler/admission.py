@@ -95,6 +95,11 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | st
 def rank_taken(register: Register, holder: str) -> JoinError:
     text = f"{applicant(register)} requested rank {register.rank}, which {holder} already has"
     remedy = f"give every {register.role} its own {ENVIRONMENT[_ID[register.role]]}"
+    if register.role is Role.WORKER:
+        remedy += (
+            ". Under `gradkv launch -- torchrun`, the processes of a torchrun are one worker, which only LocalSteps "
+            "and codec_hook support: otherwise leave torchrun out, and count each process in -n"
+        )
     return JoinError(f"{text}: {remedy}", role=str(register.role), rank=register.rank)
 
 

@@ -38,12 +38,19 @@ class StoreView:
     ) -> None:
         self._link = link
         self.type, self.rank, self.num_workers = name, layout.rank, layout.processes
-        self.workers = tuple(range(layout.processes))
         self._layout, self._after_load = layout, after_load
         self._store: KVStore = layout.store or LocalStore("device")
         self.workers_replaceable: bool = layout.replica.leader_value(self._store.checkpoints.workers_replaceable)
         """Of the replicas' job. Reading `checkpoints` would create the store of all processes."""
         self.refresh()
+
+    @property
+    def workers(self) -> tuple[int, ...]:
+        """The processes of the replicas that were present at the last round."""
+        if not self._layout.nested:
+            return tuple(range(self.num_workers))
+        size = self._layout.replica.size
+        return tuple(worker * size + position for worker in self._link.status.workers for position in range(size))
 
     @property
     def round(self) -> int:

@@ -52,6 +52,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
     byte_counts: dict[str, int] = {}
     times_left_out: int = 0
+    workers: tuple[int, ...] = ()
 
 
 class Worker:
@@ -97,8 +98,9 @@ class Worker:
         self._written = {*parameters.tensors, *parameters.frozen}
         self._state_dict_pre_hooks: list[Callable[[], None]] = []
         self._byte_counts: dict[str, int] | None = None
-        """Cached until the next round, with `_rounds`: the store takes too long to compute them in every step."""
+        """Cached until the next round, with the two below: the store takes too long to compute them in every step."""
         self._rounds = 0
+        self._workers: tuple[int, ...] = ()
 
         self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
         self._late_schedulers: LateSchedulers | None = None
@@ -137,7 +139,7 @@ class Worker:
 
     def status(self) -> WorkerStatus:
         if self._byte_counts is None:
-            self._rounds = self.kvstore.round
+            self._rounds, self._workers = self.kvstore.round, self.kvstore.workers
             self._byte_counts = self._count_bytes()
         return WorkerStatus(
             steps=self.steps,
@@ -146,6 +148,7 @@ class Worker:
             step_jumps=self._earlier_step_jumps + self._local.catch_ups,
             byte_counts=self._byte_counts,
             times_left_out=self._times_left_out,
+            workers=self._workers,
         )
 
     def take_written(self) -> list[str]:

@@ -17,7 +17,7 @@ from kvstore.bindings.torch.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.muon import warn_if_muon
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
 from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
-from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors, refused
+from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, is_sharded, named_tensors, refused
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.store import (
     BindingKeys,
@@ -29,7 +29,7 @@ from kvstore.bindings.torch.store import (
     propagating,
 )
 from kvstore.bindings.torch.weight_sync import WeightSync
-from kvstore.errors import ConfigError, KVStoreError, is_aborted
+from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
 from torch import Tensor, nn
 
 _STEP_HOOKS: WeakKeyDictionary[torch.optim.Optimizer, tuple[Any, ...]] = WeakKeyDictionary()
@@ -57,6 +57,7 @@ class Stepping:
         named = named_tensors(optimizer.param_groups if model is None else model)
         sparse = SparseGradients(model, named, sparse_parameters)
         parameters = Parameters(_trained(optimizer, named), exclude, model if isinstance(model, nn.Module) else named)
+        _refuse_shards(parameters)
         check_switch(detect_edits)
         check_switch(hierarchical, "hierarchical")
         store = open_store(kvstore, for_sums=True)
@@ -199,3 +200,13 @@ def _trained(optimizer: torch.optim.Optimizer, named: list[tuple[str, Tensor]]) 
             "names for all of the optimizer's parameters, as net.named_parameters() gives them",
         )  # fmt: skip
     return found
+
+
+def _refuse_shards(parameters: Parameters) -> None:
+    for name, tensor in parameters.tensors.items():
+        if is_sharded(tensor) and tensor.device_mesh.size() > 1:
+            raise NotSupportedError(
+                f"DistributedOptimizer averages whole gradients, but {name!r} is sharded, as under FSDP2: use "
+                "average_shards or LocalSteps",
+                key=name,
+            )
