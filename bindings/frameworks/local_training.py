@@ -173,6 +173,10 @@ class LocalTraining(LifeCycle):
         """The settings in use with which replicas take different numbers of steps."""
         return [name for name in ("balance", "round_deadline") if self._settings.get(name)]
 
+    def check_settings(self, settings: Mapping[str, object]) -> None:
+        """Raise MismatchError unless the frameworks of all replicas have these settings. Every process calls it."""
+        self._in_worker(lambda store: store.group.check_settings("Trainer", settings))
+
     def check_vote(self, option: str, is_used: bool) -> None:
         """Check that all replicas can call `any_replica` at each round, for `option`. Every process calls it.
 
@@ -180,7 +184,7 @@ class LocalTraining(LifeCycle):
             MismatchError: only some replicas use the option.
             ConfigError: a replica might miss a vote.
         """
-        self._in_worker(lambda store: store.group.check_settings("Trainer", {option: is_used}))
+        self.check_settings({option: is_used})
         if not is_used:
             return
         conflicts = self.uneven_settings

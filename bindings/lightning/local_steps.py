@@ -73,11 +73,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if "kvstore" in settings:
             raise refused("kvstore", repr(settings["kvstore"]), "no value under Lightning: the callback joins the job")
         self._shares_data = convert_value(share_data, bool, "share_data", "LocalStepsCallback")
-        self._uneven_settings = [name for name in ("balance", "round_deadline") if settings.get(name)]
-        """Those with which replicas take different numbers of steps."""
-        self._overlapping_settings = [
-            name for name, is_set in [("delay", delay), ("fragments", fragments != 1)] if is_set
-        ]
         settings |= {
             "sync_every": sync_every, "replica_size": replica_size, "compression_params": compression_params,
             "outer_lr": outer_lr, "outer_momentum": outer_momentum, "outer_merge": outer_merge, "delay": delay,
@@ -155,7 +150,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         TRAINING_UNFINISHED.clear()
         cycle.start(training)
         if cycle.local.group_spans_replicas:
-            for name in self._uneven_settings:
+            for name in cycle.uneven_settings:
                 raise ConfigError(
                     f"{name} lets replicas take different numbers of steps, but Lightning's process group spans them, "
                     "and its collectives need all at the same step: remove it, or give each machine a process group "
@@ -163,12 +158,12 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                 )
         stopper = early_stopper(trainer) if self._has_separate_replicas else None
         if stopper is not None:
-            StopVote.check(stopper, cycle.local, self._uneven_settings, self._overlapping_settings)
+            cycle.check_vote(stopper, is_used=True)
         if self._has_separate_replicas and not self._shares_data:
-            check_same_end(trainer, cycle.local)
+            check_same_end(trainer, cycle)
         self._enter_job(trainer)
         if stopper is not None:
-            self._stop_vote = StopVote(trainer, cycle.local, cycle.sync_every, self._patches)
+            self._stop_vote = StopVote(trainer, cycle, self._patches)
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
@@ -216,7 +211,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             cycle.unfinished = True  # a worker that joins at the very end gets the final model from `finish`
         else:
             self._progress.keep_lightnings_count()
-            if self._uneven_settings:
+            if cycle.uneven_settings:
                 self._progress.take_over()
 
     def _apply_loaded(self, trainer: Any) -> None:

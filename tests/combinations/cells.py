@@ -150,7 +150,9 @@ JOBS = {
     ),
     "optimizer": Job("workers", runs(["optimizer"], [PORT, SIZES]), sizes=(2, 1)),
     "optimizer with FSDP2": Job(
-        "torchrun", [Run("optimizer", [FSDP_GROUP], "ArrayError.*shape", {"fsdp": True}, has_reason=False)], sizes=(2,)
+        "torchrun",
+        [Run("optimizer", [FSDP_GROUP], "is sharded.*use average_shards", {"fsdp": True})],
+        sizes=(2,),
     ),
     "FSDP2 in one group": Job(
         "torchrun",

@@ -21,20 +21,16 @@ class Run:
 
     refused: a pattern of the error with which the run has to end. None: it has to train.
     options: for machine.py.
-    has_reason: False for an error that is only a symptom.
     """
 
     loop: str
     rows: list[str]
     refused: str | None = None
     options: dict = field(default_factory=dict)
-    has_reason: bool = True
 
     @property
     def verdict(self):
-        if self.refused is None:
-            return "works"
-        return "refused" if self.has_reason else "fails"
+        return "works" if self.refused is None else "refused"
 
     @property
     def steps(self):

@@ -48,7 +48,7 @@ def test_each_cell_has_checks_with_its_verdict():
 
 def test_each_refusal_has_a_note():
     page = PAGE.read_text()
-    assert not re.search(r"[|:] (refused|fails)(?! \(\d)", page)
+    assert not re.search(r"[|:] refused(?! \(\d)", page)
     cited = {number for numbers in re.findall(r"\(([\d, ]+)\)", page) for number in numbers.split(", ")}
     assert cited == set(re.findall(r"^(\d+)\. ", page, re.MULTILINE))
 

@@ -327,7 +327,8 @@ class LocalSteps:
         """Let the rounds divide a stream, or so many samples. Scripts use `share_data` or `ElasticSampler`."""
         stream = None
         if isinstance(size, Stream):
-            stream, size, seed = size, size.size, size.seed
+            stream = size
+            size, seed = stream.size, stream.seed
         replica = self._layout.replica
         replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": per_step})
         ledger = None
