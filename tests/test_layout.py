@@ -79,7 +79,7 @@ SEARCHES = {
         "bindings/torch/local_steps/optimizers.py",
         "bindings/torch/local_steps/wrappers.py",
     },
-    "kvstore/compat/trainer_search.py": {"bindings/huggingface/callbacks.py"},
+    "kvstore/compat/trainer_search.py": {"bindings/huggingface/base.py"},
 }
 """The modules that search on behalf of programs of earlier releases, and the modules that call each."""
 

@@ -7,6 +7,7 @@ Start the script with `torchrun` or `accelerate launch`. The Trainer's checkpoin
 its logs include the callback's metrics.
 """
 
-from kvstore.bindings.huggingface.callbacks import CompressionCallback, LocalStepsCallback
+from kvstore.bindings.huggingface.compression import CompressionCallback
+from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 
 __all__ = ["CompressionCallback", "LocalStepsCallback"]

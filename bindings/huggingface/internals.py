@@ -58,6 +58,11 @@ def replace_scheduler(trainer: Any, steps: int) -> None:
     trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
 
 
+def repeat_default_flow(args: Any, state: Any, control: Any) -> None:
+    """Have the Trainer decide again whether to log, evaluate, save and stop, after its step or its last step moved."""
+    sys.modules["transformers"].DefaultFlowCallback().on_step_end(args, state, control)
+
+
 def set_progress_bar_total(trainer: Any, steps: int) -> None:
     for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
         if callback.training_bar is not None:

@@ -12,7 +12,8 @@ OPTIMIZER_GROUP = "kvstore.optimizers"
 """The earlier name of the entry-point group `gradkv.optimizers`, which takes precedence."""
 
 MODULES = {
-    "kvstore.bindings.torch.replacement": "kvstore.bindings.torch.local_steps.replacement",
+    "kvstore.bindings.huggingface.callbacks": "kvstore.bindings.huggingface",
+    "kvstore.bindings.torch.replacement": "kvstore.bindings.torch.local_steps.schedules",
     "kvstore.bindings.torch.states": "kvstore.compat.states",
     "kvstore.checkpoint.consensus": "kvstore.compat.consensus",
     "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",

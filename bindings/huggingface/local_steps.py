@@ -1,210 +1,48 @@
-"""The two callbacks, which translate the Trainer's events into calls of a life cycle."""
+"""`LocalStepsCallback`: translates the Trainer's events into the calls of `LocalTraining`."""
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import logging
 import math
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
-from weakref import WeakSet
+from typing import Any
 
 import torch
 
 from kvstore.bindings.accelerate import checks
-from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.internals import skip_initial_broadcast
 from kvstore.bindings.accelerate.mesh import choose_mesh
-from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
+from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
-from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
+from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.collectives import DeferredCollectives
-from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of, optimizers_of
+from kvstore.bindings.huggingface.internals import (
+    TrainerRun,
+    callbacks_of,
+    optimizers_of,
+    repeat_default_flow,
+)
 from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.stopping import vote_on_early_stop
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
-from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.parameters import refused
-from kvstore.bindings.torch.store import Compression
-from kvstore.compat import trainer_search
-from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
-try:
-    from transformers import DefaultFlowCallback, TrainerCallback
-except ImportError as error:
-    raise ImportError(
-        f"kvstore.bindings.huggingface needs transformers ({error}): pip install transformers accelerate",
-        name="transformers",
-    ) from error
-
 log = logging.getLogger("kvstore")
 
-Cycle = TypeVar("Cycle", bound=LifeCycle)
 
-_SHARDING_TRAINERS: WeakSet[Any] = WeakSet()
-"""The Trainers whose loader comes from `_loader_of_job`."""
-
-
-class _Callback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
-    """Adds the state of a life cycle to the Trainer's checkpoints, and its metrics to the logs."""
-
-    def __init__(self, cycle: Cycle) -> None:
-        self._cycle = cycle
-        self._attached: AttachedTrainer | None = None
-        self._run: TrainerRun | None = None
-        self._saved: Path | None = None
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_cycle": copy.copy(self._cycle), "_attached": None, "_run": None}
-
-    def attach(self, trainer: Any) -> None:
-        """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
-
-        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`.
-        A callback serves one Trainer at a time, and a copy of it is not attached.
-
-        Raises:
-            ParameterError: `trainer` is not a Trainer of transformers.
-            ConfigError: the Trainer has another callback of this class.
-            NotSupportedError: this version of transformers lacks something that the callback needs.
-        """
-        if not hasattr(type(trainer), "add_callback"):
-            raise refused("trainer", type(trainer).__name__, "an instance of transformers.Trainer")
-        present = callbacks_of(trainer, type(self))
-        if any(callback is not self for callback in present):
-            raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
-        self._close()
-        if self._attached is not None:
-            self._attached.close()
-        self._attached = AttachedTrainer(trainer)
-        self._prepare(trainer)
-        if not present:
-            trainer.add_callback(self)
-
-    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Prepare a Trainer that got this callback in its constructor, as `attach` does."""
-        trainer = trainer_search.find_trainer(state)
-        if trainer is not None:
-            self._prepare(trainer)
-
-    def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Make sure that the checkpoint has the callback's state, also if a Trainer saves in a way of its own."""
-        if self._run is None or args.save_only_model:
-            return
-        directory = self._run.checkpoint_dir
-        if args.should_save and not (directory / "trainer_state.json").exists():
-            log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
-        if self._saved != directory:
-            self._before_save()
-
-    def _prepare(self, trainer: Any) -> None:
-        """Change how the Trainer will wrap its model. A second call changes nothing more."""
-        raise NotImplementedError
-
-    def _new_run(self, state: Any) -> TrainerRun | None:
-        """Return the run that calls `on_train_begin` now, or None if something other than a Trainer calls it."""
-        if self._attached is not None and self._attached.trainer.state is state:
-            return TrainerRun(self._attached.trainer, self._attached.train_arguments)
-        trainer = trainer_search.find_trainer(state)
-        if trainer is None:
-            return None
-        return TrainerRun(trainer, trainer_search.find_train_arguments(state))
-
-    def _extend(self, run: TrainerRun) -> None:
-        self._run, self._saved = run, None
-        run.before_save(self._before_save)
-        run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
-
-    def _before_save(self) -> None:
-        assert self._run is not None
-        if not self._run.trainer.args.save_only_model:
-            self._cycle.save(self._run.checkpoint_dir)
-        self._saved = self._run.checkpoint_dir
-
-    def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
-        """Add to each log of the training loss, and to the final summary if something was sent since the last log."""
-        if "loss" in logs or "train_loss" in logs:
-            metrics = interval.read(time.monotonic())
-            logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
-
-    def _close(self) -> None:
-        if self._run is not None:
-            self._run.close()
-        self._run = None
-
-
-class CompressionCallback(_Callback[Compressor]):
-    """Replaces the Trainer's all-reduce of gradients by a compressed one. In a single process it only logs a warning.
-
-    Add it with `CompressionCallback().attach(trainer)`.
-
-    Args:
-        compression_params, exempt: as for `kvstore.bindings.torch.codec_hook`.
-        share_data: under `gradkv launch`, shard the training data over the processes of all machines. The Trainer
-            shards it only within each machine. It changes nothing without `gradkv launch`.
-    """
-
-    def __init__(
-        self, compression_params: Compression = AUTO, *, exempt: Patterns = (), share_data: bool = False
-    ) -> None:
-        super().__init__(Compressor(compression_params, exempt))
-        self._share_data = share_data
-
-    def _prepare(self, trainer: Any) -> None:
-        choose_mesh(trainer.accelerator)
-        if self._share_data and trainer not in _SHARDING_TRAINERS:
-            _SHARDING_TRAINERS.add(trainer)
-            Patches().wrap(trainer, "get_train_dataloader", partial(_loader_of_job, trainer))
-
-    def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Register the hook, and load its state if the Trainer resumes.
-
-        Raises:
-            NotSupportedError: the model is under neither DDP nor FSDP2, but for example DeepSpeed or DataParallel; or
-                this version of transformers lacks something that the callback needs.
-            ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes have no
-                process group.
-        """
-        self._close()
-        run = self._new_run(state)
-        if run is None:
-            raise ConfigError("CompressionCallback needs a Trainer: in a loop of your own, use codec_hook")
-        trainer = run.trainer
-        if callbacks_of(trainer, LocalStepsCallback):
-            raise ConfigError("LocalStepsCallback compresses what it sends: remove CompressionCallback")
-        checks.check_compression(trainer.accelerator, trainer.model_wrapped)
-        if run.resumed_from is not None:
-            checks.check_compression_resumes(trainer.accelerator)
-        if self._cycle.start(Training(trainer.model_wrapped, args.device, checks.LAUNCH)):
-            stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
-            self._cycle.expect_run(
-                state.global_step, state.max_steps, args.gradient_accumulation_steps, self._share_data
-            )
-            if run.resumed_from is not None:
-                self._cycle.restore(run.resumed_from, state.global_step, strict=True)
-            self._extend(run)
-
-    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        """Leave the Trainer as it was. The hook stays on the model, for the next call of `train`."""
-        self._close()
-
-
-class LocalStepsCallback(_Callback[LocalTraining]):
+class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     """Lets replicas train independently, and synchronizes their models every `sync_every` optimizer steps.
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
@@ -267,7 +105,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         if self._share_data and self._attached is not None:
             self._attached.around_training(partial(self._sharing_data, trainer))
 
-    attach.__doc__ = _Callback.attach.__doc__
+    attach.__doc__ = CommunicationCallback.attach.__doc__
 
     @contextlib.contextmanager
     def _sharing_data(self, trainer: Any) -> Iterator[None]:
@@ -390,8 +228,7 @@ class LocalStepsCallback(_Callback[LocalTraining]):
         if self._data is not None:
             self._data.update(control)
         if (state.global_step, state.max_steps) != before:
-            # It has decided by the old numbers whether to log, evaluate, save and stop.
-            DefaultFlowCallback().on_step_end(args, state, control)
+            repeat_default_flow(args, state, control)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Synchronize after the last epoch, before the Trainer evaluates and saves."""
@@ -467,19 +304,6 @@ class LocalStepsCallback(_Callback[LocalTraining]):
 
 def _uses_local_steps(trainer: Any) -> bool:
     return bool(callbacks_of(trainer, LocalStepsCallback))
-
-
-def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
-    """Return the Trainer's loader, sharded over the job if it has a `CompressionCallback` that asks for that."""
-    is_wanted = any(callback._share_data for callback in callbacks_of(trainer, CompressionCallback))
-    job = find_job() if is_wanted else None
-    if job is None:
-        return get_train_dataloader()
-    with Patches() as patches:
-        patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
-        loader = get_train_dataloader()
-    seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
-    return prepare_shard(job, trainer.accelerator, loader, seed)
 
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:

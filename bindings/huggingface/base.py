@@ -1,0 +1,117 @@
+"""What both callbacks do: find their Trainer, and add their state to its checkpoints and their metrics to its logs."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from kvstore.bindings.frameworks.life_cycle import LifeCycle
+from kvstore.bindings.frameworks.metrics import IntervalMetrics
+from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
+from kvstore.bindings.torch.parameters import refused
+from kvstore.compat import trainer_search
+from kvstore.errors import ConfigError
+
+try:
+    from transformers import TrainerCallback
+except ImportError as error:
+    raise ImportError(
+        f"kvstore.bindings.huggingface needs transformers ({error}): pip install transformers accelerate",
+        name="transformers",
+    ) from error
+
+log = logging.getLogger("kvstore")
+
+Cycle = TypeVar("Cycle", bound=LifeCycle)
+
+
+class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[misc]  # transformers is not read by mypy
+    """Adds the state of a life cycle to the Trainer's checkpoints, and its metrics to the logs."""
+
+    def __init__(self, cycle: Cycle) -> None:
+        self._cycle = cycle
+        self._attached: AttachedTrainer | None = None
+        self._run: TrainerRun | None = None
+        self._saved: Path | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_cycle": copy.copy(self._cycle), "_attached": None, "_run": None}
+
+    def attach(self, trainer: Any) -> None:
+        """Add this callback to a Trainer, unless it is there already. Call it on every process, before `train`.
+
+        Under FSDP2 it has the model sharded within each machine, unless the Trainer has a `parallelism_config`.
+        A callback serves one Trainer at a time, and a copy of it is not attached.
+
+        Raises:
+            ParameterError: `trainer` is not a Trainer of transformers.
+            ConfigError: the Trainer has another callback of this class.
+            NotSupportedError: this version of transformers lacks something that the callback needs.
+        """
+        if not hasattr(type(trainer), "add_callback"):
+            raise refused("trainer", type(trainer).__name__, "an instance of transformers.Trainer")
+        present = callbacks_of(trainer, type(self))
+        if any(callback is not self for callback in present):
+            raise ConfigError(f"this Trainer already has another {type(self).__name__}: keep only one")
+        self._close()
+        if self._attached is not None:
+            self._attached.close()
+        self._attached = AttachedTrainer(trainer)
+        self._prepare(trainer)
+        if not present:
+            trainer.add_callback(self)
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Prepare a Trainer that got this callback in its constructor, as `attach` does."""
+        trainer = trainer_search.find_trainer(state)
+        if trainer is not None:
+            self._prepare(trainer)
+
+    def on_save(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Make sure that the checkpoint has the callback's state, also if a Trainer saves in a way of its own."""
+        if self._run is None or args.save_only_model:
+            return
+        directory = self._run.checkpoint_dir
+        if args.should_save and not (directory / "trainer_state.json").exists():
+            log.warning("the Trainer's checkpoint is not in %s, so it lacks the state of gradkv's callback", directory)
+        if self._saved != directory:
+            self._before_save()
+
+    def _prepare(self, trainer: Any) -> None:
+        """Change how the Trainer will wrap its model. A second call changes nothing more."""
+        raise NotImplementedError
+
+    def _new_run(self, state: Any) -> TrainerRun | None:
+        """Return the run that calls `on_train_begin` now, or None if something other than a Trainer calls it."""
+        if self._attached is not None and self._attached.trainer.state is state:
+            return TrainerRun(self._attached.trainer, self._attached.train_arguments)
+        trainer = trainer_search.find_trainer(state)
+        if trainer is None:
+            return None
+        return TrainerRun(trainer, trainer_search.find_train_arguments(state))
+
+    def _extend(self, run: TrainerRun) -> None:
+        self._run, self._saved = run, None
+        run.before_save(self._before_save)
+        run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
+
+    def _before_save(self) -> None:
+        assert self._run is not None
+        if not self._run.trainer.args.save_only_model:
+            self._cycle.save(self._run.checkpoint_dir)
+        self._saved = self._run.checkpoint_dir
+
+    def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
+        """Add to each log of the training loss, and to the final summary if something was sent since the last log."""
+        if "loss" in logs or "train_loss" in logs:
+            metrics = interval.read(time.monotonic())
+            logs.update(metrics if "loss" in logs or metrics["gradkv/sent_bytes"] else {})
+
+    def _close(self) -> None:
+        if self._run is not None:
+            self._run.close()
+        self._run = None
