@@ -5,6 +5,7 @@
 | `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
+| `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
 | `log` | wrapped | `on_log` runs after the loggers |
 | `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
 | `training_step`, and the accelerator's collectives | wrapped | they take no process group |
@@ -126,6 +127,14 @@ class TrainerRun(Patches):
     def checkpoint_dir(self) -> Path:
         """The directory in which the Trainer saves the checkpoint of the current step."""
         return self.output_dir / f"checkpoint-{self._state.global_step}"
+
+    def skip_to(self, step: int) -> None:
+        """Set `global_step`. The steps in between count neither in the logged mean losses nor in the throughput."""
+        skipped = step - self._state.global_step
+        self._state.global_step = step
+        for name in ("_globalstep_last_logged", "_initial_global_step"):
+            if hasattr(self.trainer, name):
+                setattr(self.trainer, name, getattr(self.trainer, name) + skipped)
 
     def before_save(self, callback: Callable[[], None]) -> None:
         """Call `callback` on all ranks before the Trainer writes a checkpoint and deletes older ones."""

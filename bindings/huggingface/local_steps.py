@@ -199,7 +199,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             found = None if run.resumed_from is None else str(run.resumed_from)
             if cycle.resumes_from_framework(found):
                 cycle.restore(run.resumed_from, state.global_step, strict=True)
-            state.global_step = cycle.local.steps
+            run.skip_to(cycle.local.steps)
         elif cycle.local.steps:
             state.global_step = cycle.local.steps
         if self._data is not None:
@@ -215,16 +215,16 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if self._started:
             self._cycle.step()
         if self._run is not None:
-            self._follow_job(args, state, control)
+            self._follow_job(self._run, args, state, control)
             if control.should_log or state.global_step % self._cycle.sync_every == 0:
                 self._flush()
             if control.should_training_stop:
                 self._finish_resumably(self._run)
 
-    def _follow_job(self, args: Any, state: Any, control: Any) -> None:
+    def _follow_job(self, run: TrainerRun, args: Any, state: Any, control: Any) -> None:
         """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
         before = state.global_step, state.max_steps
-        state.global_step = self._cycle.local.steps
+        run.skip_to(self._cycle.local.steps)
         if self._data is not None:
             self._data.update(control)
         if (state.global_step, state.max_steps) != before:

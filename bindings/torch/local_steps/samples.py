@@ -132,9 +132,9 @@ def warn_if_elastic(store: KVStore) -> None:
     """Call it at the first step of a script without an `ElasticSampler`. One worker that began the job warns."""
     if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
         log.warning(
-            "this elastic job has no ElasticSampler. Do not shard the data by rank and num_workers: num_workers counts "
-            "all %d slots (--max-workers), so the shares of vacant slots would stay unread. Use "
-            "local.share_data(loader) or ElasticSampler, pass share_data=True to a framework's LocalStepsCallback, or "
-            "let each worker sample from all of the data with a seed of its own",
+            "this elastic job does not share its data. Pass share_data=True to a framework's LocalStepsCallback, or "
+            "call local.share_data(loader), unless each worker samples from all of the data with a seed of its own. "
+            "Do not shard the data by rank and num_workers: num_workers counts all %d slots (--max-workers), so the "
+            "shares of vacant slots would stay unread",
             store.num_workers,
         )

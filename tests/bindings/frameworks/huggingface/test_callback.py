@@ -100,9 +100,9 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
     class Late(torch.nn.Linear):
         def forward(self, x):
             batches.append(punctual.result(60))
-            return {"loss": super().forward(x).sum()}
+            return {"loss": 0 * super().forward(x).sum() + 3}
 
-    arguments = TrainingArguments(tmp_path, max_steps=12, save_strategy="no", report_to=[], use_cpu=True)
+    arguments = TrainingArguments(tmp_path, max_steps=12, logging_steps=12, save_strategy="no", use_cpu=True)
     data = [{"x": torch.ones(1)}] * 200
     trainer = Trainer(Late(1, 1), arguments, train_dataset=data)
     callback(kvstore=stores[1], **settings).attach(trainer)
@@ -110,6 +110,8 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
         punctual = pool.submit(train_without_the_other)
         trainer.train()
     assert (len(batches), trainer.state.global_step, trainer.model.bias.item()) == (2, 12, punctual.result())
+    log, summary = trainer.state.log_history
+    assert (log["loss"], summary["train_loss"]) == (3, 3), "the skipped steps are not part of the mean"
 
 
 def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp_path: Path) -> None:
