@@ -54,12 +54,14 @@ def test_each_refusal_has_a_note():
 
 
 @needs_frameworks
+@pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_job(name, preloaded, tmp_path):
     JOBS[name].check(preloaded, tmp_path)
 
 
 @needs_frameworks
+@pytest.mark.slow
 def test_the_cited_tests_exist_and_are_not_skipped(preloaded):
     """`--setup-plan` evaluates the marks, but runs no fixture and no test."""
     tests = sorted(set(CITED.values()))
