@@ -103,7 +103,10 @@ class DistCheckpoints(Checkpoints):
     def save_servers(self, path: Path) -> Checkpoint:
         with self._locked():
             self._calls.flush()
-            return Saver(self._worker()).save_servers(path)
+            # This is no collective, so replacements count too.
+            lower_ranks = range(self._member.rank or 0)
+            is_lowest = all(self._member.roster.worker(rank).gone is not None for rank in lower_ranks)
+            return Saver(self._worker()).save_servers(path, writes=is_lowest)
 
     def latest_worker_state(self, ranks: Sequence[int]) -> tuple[str, Checkpoint] | None:
         return self._own_files.latest(ranks)

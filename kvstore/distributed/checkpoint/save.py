@@ -63,10 +63,10 @@ class Saver:
         if self._alone and worker.leads:
             self._warn_of_missing_ranks(saved)
 
-    def save_servers(self, path: Path) -> Checkpoint:
+    def save_servers(self, path: Path, writes: bool) -> Checkpoint:
         """See `Checkpoints.save_servers`. No round can complete without this rank, so the servers' state is stable."""
         worker = self._worker
-        if worker.leads:
+        if writes:
             save_state(path, self._server_state(), worker.settings.optimizer())
         return Checkpoint(worker.codec_states(worker.all_live), rounds=worker.rounds())
 

@@ -11,6 +11,7 @@ import pytest
 
 import kvstore
 from kvstore.errors import CheckpointError, ClosedError, ConfigError
+from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -301,3 +302,23 @@ def test_a_checkpoint_without_the_inner_optimizer_gets_a_warning(tmp_path, caplo
     run.local.save_checkpoint(tmp_path / "incomplete")
     run.local.checkpoint_dict()
     assert caplog.text.count("lacks the state of the inner optimizer") == 2
+
+
+@pytest.mark.parametrize("replaced", [[0], [0, 1]])
+def test_replacements_save_a_checkpoint_that_loads(make_job, tmp_path, replaced):
+    """A framework saves its own checkpoints in any worker, also after all that began the job are gone."""
+    job = make_job(2, min_workers=2)
+    runs = job.parallel(lambda store: Run(store).train(4))
+    for number, rank in enumerate(replaced):
+        runs[rank] = Run(replace(job, rank))
+        job.parallel(lambda store, until=8 + 4 * number: runs[store.rank].train(until))
+    job.parallel(
+        lambda store: runs[store.rank].local.save_checkpoint(tmp_path / str(store.rank), runs[store.rank].optimizer)
+    )
+
+    def load(store):
+        run = Run(store)
+        run.local.load_checkpoint(tmp_path / str(store.rank), run.optimizer)
+        return run.local.steps, run.values()
+
+    assert make_job(2).parallel(load) == [(run.local.steps, run.values()) for run in runs]
