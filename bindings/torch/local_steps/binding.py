@@ -337,9 +337,10 @@ class LocalSteps:
                 worker.share_samples(size, seed)
                 ledger = worker.ledger
                 if ledger is not None and settings is not None:
-                    planner = Planner(settings.epochs, settings.steps, worker.sync_every, int(self._delay))
+                    schedule = worker.sync_every, int(self._delay), bool(self._balance)
+                    planner = Planner(settings.epochs, settings.steps, *schedule)
                     ledger.step = worker.steps
-                    ledger.start_planning(planner, per_step * replica.size * worker.sync_every, bool(self._balance))
+                    ledger.start_planning(planner, per_step * replica.size * worker.sync_every)
         if stream is not None:
             self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, stream)
         else:

@@ -90,17 +90,16 @@ class LedgerPiggyback(Piggyback):
         self.step = 0
         self._planner: Planner | None = None
         self._throughput = 0
-        self._is_balanced = False
         self._initial_throughputs: Mapping[int, int] = {}
 
-    def start_planning(self, planner: Planner, throughput: int, is_balanced: bool) -> None:
+    def start_planning(self, planner: Planner, throughput: int) -> None:
         """Have the ledger carry a plan. All ranks call it, before their first step.
 
-        `throughput`: this worker's samples in a round of `sync_every` steps. If `is_balanced`, it may take fewer steps.
+        `throughput`: this worker's samples in a round of `sync_every` steps. With `balance`, it may take fewer steps.
         """
         kv = self._kv
         kv.group.check_settings("share_data", {"epochs": planner.epochs, "steps": planner.steps})
-        self._planner, self._throughput, self._is_balanced = planner, throughput, is_balanced
+        self._planner, self._throughput = planner, throughput
         gathered = kv.group.all_gather(throughput, "the workers' batch sizes", int)
         # A worker that joins later has missed that call. The scheduler repeats agreed settings to it.
         agreed = kv.group.all_gather(sorted(gathered.items()), SETTINGS_TOPIC + "batch sizes", list[tuple[int, int]])
@@ -170,7 +169,7 @@ class LedgerPiggyback(Piggyback):
 
     def _report(self, planner: Planner) -> Report:
         step, throughput = self.step, self._throughput
-        if self._is_balanced:
+        if planner.balance:
             step += -step % planner.sync_every  # a slow worker's step counts for several, and rounds are at multiples
             throughput = self.reader.speed or throughput
         return Report(step, throughput, len(self.reader.drawn))

@@ -73,6 +73,7 @@ class Planner:
     steps: int | None
     sync_every: int
     delay: int
+    balance: bool = False
 
     def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Plan:
         """Return the plan of a job that begins or resumes. That of a checkpoint stays unless the job has changed."""
@@ -130,6 +131,9 @@ class Planner:
         next_plan_at = (step // self.sync_every + 1) * self.sync_every + self.delay
         if last_step > next_plan_at:
             return last_step
+        if self.balance and remaining:
+            # A worker's steps per round may change, so only the next plan can tell whether the data has been seen.
+            return next_plan_at + 1
 
         # No later plan could correct this one, and no shard changes hands before the next. So the slowest owner counts.
         for owner, count in missing.items():

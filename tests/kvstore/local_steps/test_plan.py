@@ -20,8 +20,9 @@ SLOTS, EVERY = 6, 10
 class Job:
     """`per_step` has the samples in a step of each rank that is present."""
 
-    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0):
-        self.planner, self.per_step, self.prefetch = Planner(epochs, steps, EVERY, delay), dict(per_step), prefetch
+    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0, balance=False):
+        self.planner = Planner(epochs, steps, EVERY, delay, balance)
+        self.per_step, self.prefetch = dict(per_step), prefetch
         self.step, self.progress, self.counted, self.sent = 0, [], Counter(), None
         self.ledger = Ledger.new(size, 0, SLOTS).dealt_by({rank: n * EVERY for rank, n in per_step.items()})
         self.plan = self.planner.at_start(self.ledger, {rank: Report(0, n * EVERY) for rank, n in per_step.items()})
@@ -104,6 +105,16 @@ def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay
     assert len(job.counted) == size and min(job.counted.values()) == epochs
     assert job.counted.total() < epochs * size + 2 * EVERY * 8 * SLOTS
     assert job.progress == sorted(job.progress) and job.progress[-1] > 0.98 * epochs * size
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("delay", [0, 3])
+def test_with_balance_the_job_ends_only_when_a_round_has_counted_all_samples(seed, delay):
+    rng = random.Random(seed)
+    job = Job(3000, {0: 4, 1: 8, 2: 4}, epochs=2, delay=delay, balance=True)
+    job.run(lambda: job.per_step.update({rank: rng.randint(1, 8) for rank in job.per_step}))
+    assert len(job.counted) == 3000 and min(job.counted.values()) == 2
+    assert job.counted.total() < 6000 + 3 * EVERY * 8 * 3 and job.progress[-1] > 0.98 * 6000
 
 
 def test_a_partial_epoch_covers_the_whole_ones():
