@@ -49,7 +49,7 @@ class Machine:
 
         The sum is in rank order, so its bits do not depend on the bucket, as those of a ring would.
         """
-        if self._sums.size == 1:  # nothing has to leave the device
+        if self.layout.leaders_only and self._sums.size == 1:  # nothing has to leave the device
             flat.mul_(self.layout.weight)
             return
         ranks = range(self._sums.size)
