@@ -13,6 +13,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import os
+import shlex
 import signal
 import struct
 import subprocess
@@ -32,7 +33,7 @@ FIRST = "10.77.0.10"
 """The address of worker 0's host, where the scheduler runs too."""
 BUFFER = 0.1
 """Seconds of traffic that queue before a link with latency; further packets are dropped."""
-_STOCK_BUFFERS = "net.ipv4.tcp_rmem=4096\t131072\t6291456 net.ipv4.tcp_wmem=4096\t16384\t4194304"
+_STOCK_BUFFERS = {"tcp_rmem": "4096 131072 6291456", "tcp_wmem": "4096 16384 4194304"}
 _NAMESPACES = Path("/run/netns")
 _KILL_SECONDS = 30.0
 _TUN = Path("/dev/net/tun")
@@ -124,10 +125,9 @@ class Network:
         yield f"ip -n {self.hub} address add {HUB_ADDRESS}/24 dev hub"
         yield f"ip -n {self.hub} link set dev hub up"
         if self.link.relayed:
-            filters = "net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.default.rp_filter=0"
-            yield f"ip netns exec {self.hub} sysctl -qw net.ipv4.ip_forward=1 {filters}"
+            yield _set_ipv4(self.hub, {"ip_forward": "1", "conf/all/rp_filter": "0", "conf/default/rp_filter": "0"})
         for rank in range(self.workers):
-            yield f"ip netns exec {self.host(rank)} sysctl -qw {_STOCK_BUFFERS}"
+            yield _set_ipv4(self.host(rank), _STOCK_BUFFERS)
             yield f"ip -n {self.hub} link add to{rank} type veth peer name uplink netns {self.edge(rank)}"
             yield self.plug(rank, carries=True)
             yield f"ip -n {self.edge(rank)} link set dev uplink up"
@@ -173,7 +173,7 @@ class Network:
             yield f"ip -n {namespace} address add {subnet}.{number}/24 dev {device}"
             yield f"ip -n {namespace} link set dev {device} up"
         yield self._route(host, f"default via {subnet}.1")
-        yield f"ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1"
+        yield _set_ipv4(router, {"ip_forward": "1"})
         forward = f"iifname uplink tcp dport {self.nat[rank]} dnat to {subnet}.2;" if self.nat[rank] else ""
         yield (
             f"ip netns exec {router} nft table ip router {{"
@@ -183,15 +183,21 @@ class Network:
         )
 
 
+def _set_ipv4(namespace: str, settings: dict[str, str]) -> str:
+    """Return a command that sets kernel parameters. It does without `sysctl`, which many images lack."""
+    script = " && ".join(f"echo {value} >/proc/sys/net/ipv4/{name}" for name, value in settings.items())
+    return f"ip netns exec {namespace} sh -c {shlex.quote(script)}"
+
+
 def execute(commands: Iterable[str]) -> None:
-    """Run commands whose arguments are separated by spaces. Raises KVStoreError with the one that failed."""
+    """Run commands, without a shell. Raises KVStoreError with the one that failed."""
     for command in commands:
         try:
-            done = subprocess.run(command.split(" "), capture_output=True, text=True, check=False)
+            done = subprocess.run(shlex.split(command), capture_output=True, text=True, check=False)
         except FileNotFoundError as error:
             raise KVStoreError(f"{error.filename} is missing: apt install iproute2") from error
         if done.returncode:
-            remedy = "; the network needs root, iproute2 and procps, and nftables for NAT"
+            remedy = "; the network needs root and iproute2, and nftables for NAT"
             raise KVStoreError(f"{command}: {done.stderr.strip()}{remedy}")
 
 
