@@ -278,7 +278,8 @@ class GradientExchange:
                 raise ConfigError(
                     f"the gradient of parameter {name!r} was computed {passes} times before step(), but has been sent "
                     f"already: pass backward_passes_per_step={passes} to accumulate that many backward passes, or "
-                    f"backward_passes_per_step=None for any number"
+                    "backward_passes_per_step=None for any number. If several activation checkpoints share this "
+                    "parameter, pass use_reentrant=False to them"
                 )
             if not self._is_final(name):
                 if not self._timing.counts:  # else nothing would reveal clipping before the exchange

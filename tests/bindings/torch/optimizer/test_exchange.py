@@ -44,7 +44,9 @@ def test_a_layer_that_is_used_in_two_reentrant_checkpoints_needs_two_passes() ->
         optimizer.step()
         return layer.weight.grad.item()
 
-    with pytest.raises(ConfigError, match=r"'weight' was computed 2 times.*backward_passes_per_step=2"):
+    with pytest.raises(
+        ConfigError, match=r"'weight' was computed 2 times.*backward_passes_per_step=2.*reentrant=False"
+    ):
         backward(1)
     assert backward(2) == 2
 
