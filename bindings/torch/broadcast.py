@@ -12,6 +12,7 @@ from kvstore.bindings.torch.equalize import equalize
 from kvstore.bindings.torch.parameters import (
     Source,
     as_stored,
+    check_materialized,
     named_tensors,
     refused,
 )
@@ -32,9 +33,13 @@ def broadcast_parameters(params: Source, root_rank: int = 0, kvstore: Store = "d
 
     Raises:
         ParameterError: `root_rank` is not 0, or `params` contains an object that is not a tensor.
+        ConfigError: the model is on the meta device.
     """
     _check_root(root_rank)
-    broadcast_tensors(open_store(kvstore), dict(named_tensors(params)))
+    tensors = dict(named_tensors(params))
+    if all(tensor.is_meta for tensor in tensors.values()):  # single ones may be offloaded, and are left alone
+        check_materialized(tensors)
+    broadcast_tensors(open_store(kvstore), tensors)
 
 
 def broadcast_optimizer_state(

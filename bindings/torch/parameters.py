@@ -84,6 +84,7 @@ class Parameters:
         """`model`: if `source` is only a part of it. `exclude` then refers to the whole.
 
         Raises ParameterError: nothing to train, a duplicate name, an object that is no tensor, or a bad `exclude`.
+        Raises ConfigError: a trained tensor is on the meta device.
         """
         source = list(source) if isinstance(source, Iterator) else source
         self._exclusion, self._model = Exclusion(exclude), model
@@ -128,6 +129,7 @@ class Parameters:
             raise refused("params", "no tensor that requires a gradient", "at least one")
         forms = {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
         defined = {name: tensor for name, tensor in tensors.items() if self._forms.get(name) != forms[name]}
+        check_materialized(defined)
         gone = {name: old for name, old in self.tensors.items() if tensors.get(name) is not old}
         change = Change(
             defined=defined,
@@ -276,6 +278,17 @@ def is_sharded(tensor: Tensor) -> bool:
 def has_elements(tensor: Tensor) -> bool:
     """Whether `as_stored` can show its values: it is not sparse, quantized or on the meta device."""
     return tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_meta
+
+
+def check_materialized(tensors: Mapping[str, Tensor]) -> None:
+    """Raise ConfigError if one of these tensors is on the meta device."""
+    for name, tensor in tensors.items():
+        if tensor.is_meta:
+            raise ConfigError(
+                f"parameter {name!r} is on the meta device, so it has no values to synchronize: make this call after "
+                "the model is materialized, by model.to_empty(device=...) and loading or initializing its weights",
+                key=name,
+            )
 
 
 def as_stored(tensor: Tensor) -> Tensor:

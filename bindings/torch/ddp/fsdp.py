@@ -24,7 +24,7 @@ from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job import refuse_sharding_under_launch
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.equalize import equalize
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.parameters import check_materialized, refused
 from kvstore.bindings.torch.sharding import check_averaging, parameter_groups, stop_replicating
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
@@ -65,7 +65,7 @@ def average_shards(
         ParameterError: nothing in `model` was sharded, or `process_group` mixes shards.
         NotSupportedError: FSDP2 does not average with this backend and version of PyTorch; or the process group is
             only one machine of a `gradkv launch` job.
-        ConfigError: the model has another all-reduce hook. Else as `codec_hook`.
+        ConfigError: the model is on the meta device, or has another all-reduce hook. Else as `codec_hook`.
     """
     sharded = parameter_groups(model)
     if not sharded:
@@ -77,13 +77,15 @@ def average_shards(
     for _, module in sharded.values():
         module.reshard()  # after a forward pass, a module may still show its unsharded parameters
     names = Names(model, exempt)
+    parameters = [parameter.sharded_param for group in sharded for parameter in group.fsdp_params]
+    shards = {names.name(parameter): parameter for parameter in parameters}
+    check_materialized(shards)
     process_group = _replicas([group.mesh_info for group in sharded], process_group)
     check_averaging(model)
     channel, machine = connect(process_group, next(iter(sharded)).device)
     reducer = Reducer(policy, channel.rank, channel.size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
-    shards = [parameter.sharded_param for group in sharded for parameter in group.fsdp_params]
-    equalize(channel, {names.name(shard): shard for shard in shards}, "average_shards")
+    equalize(channel, shards, "average_shards")
     channel.bytes_sent = 0  # it counts the traffic of training
     for group, (name, module) in sharded.items():
         module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, stop_replicating(group)))

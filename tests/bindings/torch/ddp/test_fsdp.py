@@ -26,7 +26,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from kvstore.bindings.torch import LocalSteps, average_shards
 from kvstore.bindings.torch.ddp import channel as channels
 from kvstore.bindings.torch.ddp.channel import Channel
-from kvstore.errors import NotSupportedError, ParameterError
+from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 
 def model(seed):
     torch.manual_seed(seed)
@@ -145,6 +145,13 @@ def check_a_backend_that_only_sums_is_refused():
             with pytest.raises(NotSupportedError, match="sums the gradients of a replica's 2 processes"):
                 start(stack(mesh["devices"]))
 
+def check_a_model_on_the_meta_device_is_refused():
+    net = fully_shard(torch.nn.Linear(4, 4, device="meta"), mesh=mesh)
+    for start in (average_shards, LocalSteps):
+        with pytest.raises(ConfigError, match="'weight' is on the meta device.*to_empty"):
+            start(net)
+    average_shards(net.to_empty(device="cpu"))
+
 torch.set_num_threads(1)
 rank = sum((1 << bit) * (os.fork() == 0) for bit in range(2))
 os.environ["GROUP_RANK"] = str(rank // 2)
@@ -165,6 +172,7 @@ for codec in ({"type": "fp16"}, {"type": "auto"}):
 check_options()
 check_hsdp()
 check_a_backend_that_only_sums_is_refused()
+check_a_model_on_the_meta_device_is_refused()
 check_replicas_within_machines()
 check_backward_goes_on()
 check_broadcast_in_bounded_exchanges()
