@@ -67,7 +67,7 @@ LAST_ROUND = "gradkv/local steps"
 LEDGER = "gradkv/sampler"
 """Another such entry: the ledger of `ElasticSampler`."""
 SCHEDULERS = "gradkv/schedulers"
-"""Another: JSON with the step at which each registered scheduler began, if it steps in every training step."""
+"""Another: JSON with the position of each registered learning-rate scheduler at the last round."""
 _OWN = (LAST_ROUND, LEDGER, SCHEDULERS)
 
 

@@ -30,6 +30,7 @@ its shard.
 | `stream`, `stream_checks` | read the shards of a stream; refuse one whose shards do not partition it |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
+| `schedule_reports` | their positions on each worker, which the rounds carry |
 
 Checkpoints are written and restored in `bindings/torch/checkpoint/local_steps*.py`.
 """

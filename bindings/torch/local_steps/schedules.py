@@ -3,8 +3,8 @@
 | scheduler | is set | to |
 |---|---|---|
 | given to `share_data` | before each optimizer step | the job's progress |
-| only registered, and stepped in every training step | after the step count has jumped | the step count |
-| only registered, and stepped otherwise | never; a warning says that it may be behind | |
+| registered, and stepped in every training step | after the step count has jumped | the step count |
+| registered, and stepped otherwise, as per epoch | in the round that follows a jump | where the other workers have it |
 
 The step count jumps when a worker joins, resumes without its own state or was late, and under `balance`.
 """
@@ -18,10 +18,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.edits.hooks import StepHooks, unwrap
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.schedule_reports import Report
 from kvstore.bindings.torch.local_steps.scheduler_chain import SchedulerChain
 from kvstore.errors import ParameterError
 from kvstore.values.progress import SCHEDULERS
@@ -38,15 +41,49 @@ class _Entry:
     """Set by `Schedules.drive`. The other fields are then unused."""
     stride: int = 1
     """How far one call of the script advances the scheduler."""
-    steps_later: bool = False
-    """Whether the script steps it after `local.step()`, not before."""
-    first_position: int = 0
+    steps_later: bool | None = None
+    """Whether the script may step it after `local.step()`, up to the next optimizer step. None before the first."""
     first_step: int = 0
     """The step count at which its position was 0."""
-    is_per_step: bool | None = None
-    """None until a training step has shown it."""
+    is_per_step: bool = False
+    """Whether the script has stepped it in each of the last two training steps, or in the only one so far."""
+    was_stepped: bool | None = None
+    """Whether the script stepped it in the last training step. None before the first."""
+    last_position: int = 0
     is_stale: bool = False
+    """Whether the worker has skipped steps for which it was not corrected."""
+    followed_step: int = 0
+    """That of the last report that it was corrected by."""
     has_warned: bool = False
+
+    def observe(self) -> None:
+        """Call it once in each training step, after the script has had its turn to step the scheduler."""
+        is_stepped = self.scheduler.last_epoch == self.last_position + self.stride
+        self.is_per_step = is_stepped and self.was_stepped is not False
+        self.was_stepped = is_stepped
+        self.last_position = self.scheduler.last_epoch
+
+    def move_to(self, position: int) -> None:
+        self.chain.move_to({self.scheduler: position})
+        self.last_position = self.scheduler.last_epoch
+
+    def report(self, step: int) -> Report:
+        return Report(step, self.scheduler.last_epoch, self.is_stale, self.is_per_step, self.first_step)
+
+    def follow(self, of_job: Report, own: Report | None, last_jump: int) -> None:
+        """Take the job's report of a round, in which this worker reported `own`, if anything."""
+        if of_job.step == self.followed_step:
+            return
+        self.followed_step = of_job.step
+        self.is_per_step = self.was_stepped = of_job.is_per_step
+        self.first_step = of_job.first_step
+        if of_job.is_per_step:
+            return  # the step count gives the position
+        since_report = 0  # with a delay, the script has gone on since
+        if own is not None:
+            since_report = self.scheduler.last_epoch - own.position
+        self.move_to(of_job.position + since_report)
+        self.is_stale = last_jump > of_job.step
 
 
 class Schedules:
@@ -59,10 +96,13 @@ class Schedules:
         self._hooks = StepHooks(self)
         self._step_jumps = 0
         """How many of the worker's `step_jumps` are known here."""
+        self._last_jump: int | None = None
+        """The step count after the last jump."""
         self._has_new_step = False
         """Whether `local.step()` was called since the last optimizer step."""
-        recorded = layout.replica.leader_value(self._user_state().get(SCHEDULERS, "{}"))
-        self._recorded: dict[str, int] = json.loads(recorded)
+        recorded = layout.replica.leader_value(self._user_state().get(SCHEDULERS, "[]"))
+        self._recorded = msgspec.json.decode(recorded, type=list[Report])
+        """The reports in the checkpoint that the job has resumed from."""
 
     @contextmanager
     def registering(self, stateful_objects: Iterable[Any]) -> Iterator[None]:
@@ -72,23 +112,21 @@ class Schedules:
         yield
         is_new_to_job = self._link.status.step_jumps > self._step_jumps
         for entry, position in zip(entries, before, strict=True):
-            entry.first_position = entry.scheduler.last_epoch
-            loaded_nothing = entry.first_position == position and self._link.steps > 0
-            recorded = self._recorded_first_step(entry)
+            entry.last_position = entry.scheduler.last_epoch
+            loaded_nothing = entry.last_position == position and self._link.steps > 0
+            recorded = self._recorded_report(entry)
             if recorded is not None and (is_new_to_job or loaded_nothing):
                 # The first step of a resumed job counts, so its learning rate must not wait for an observation.
-                entry.is_per_step, entry.first_step = True, recorded
+                entry.is_stale = True
+                entry.follow(recorded, None, self._link.steps)
                 self._catch_up(entry)
             elif not is_new_to_job:
-                entry.first_step = self._link.steps - entry.first_position // entry.stride
+                entry.first_step = self._link.steps - entry.last_position // entry.stride
 
     def describe(self, scheduler: Any, stride: int, steps_later: bool) -> None:
         """Say how a framework steps a scheduler, before that is registered. See `_Entry`."""
         entry = self._entry(scheduler)
         entry.stride, entry.steps_later = stride, steps_later
-        if steps_later:
-            with suppress(ParameterError):  # a script's own class has no hooks, so the binding calls `before_update`
-                self._hooks.add(scheduler.optimizer)
 
     def drive(self, scheduler: Any, position: Callable[[], int]) -> None:
         """Set a scheduler to `position()` now and before each step of its optimizer, whatever the script does.
@@ -100,21 +138,36 @@ class Schedules:
         entry.position = position
         entry.chain.move_to({scheduler: position()})
 
-    def after_local_step(self, steps_before: int) -> None:
+    def before_local_step(self, is_round: bool) -> None:
+        for entry in self._registered_only():
+            if entry.steps_later is None:
+                entry.steps_later = entry.scheduler.last_epoch == entry.last_position
+            if not entry.steps_later:
+                entry.observe()
+        if is_round and self._entries:
+            self._send_reports()
+
+    def after_local_step(self, steps_before: int, is_round: bool) -> None:
         link = self._link
         has_jumped = link.status.step_jumps > self._step_jumps or link.steps != steps_before + 1
         self._step_jumps = link.status.step_jumps
         self._has_new_step = True
-        for entry in self._entries.values():
-            entry.is_stale |= has_jumped
+        if has_jumped:
+            self._last_jump = link.steps
+            for entry in self._registered_only():
+                entry.is_stale = True
+        # The condition is the same in all processes of the replica, whatever they do with their schedulers.
+        if is_round and self._last_jump is not None and self._registered_only():
+            self._follow_reports(self._last_jump)
+        for entry in self._registered_only():
             if not entry.steps_later:
-                self._follow(entry)
+                self._catch_up(entry)
 
     def after_load(self) -> None:
         """The step count and the schedulers are those of a checkpoint now."""
         for entry in self._entries.values():
-            entry.first_position = entry.scheduler.last_epoch
-            entry.first_step = self._link.steps - entry.first_position // entry.stride
+            entry.last_position = entry.scheduler.last_epoch
+            entry.first_step = self._link.steps - entry.last_position // entry.stride
 
     def positions(self) -> list[int]:
         """Return how often the script has stepped each scheduler."""
@@ -131,9 +184,10 @@ class Schedules:
         """The next training step is about to change the weights, so the script has stepped all schedulers."""
         if self._has_new_step:
             self._has_new_step = False
-            for entry in self._entries.values():
+            for entry in self._registered_only():
                 if entry.steps_later:
-                    self._follow(entry)
+                    entry.observe()
+                    self._catch_up(entry)
 
     def before_step(self, optimizer: Optimizer) -> None:
         """The optimizers' pre-hook."""
@@ -159,39 +213,57 @@ class Schedules:
                 chain = SchedulerChain(scheduler.optimizer)
             chain.add(scheduler)
             self._entries[scheduler] = _Entry(scheduler, chain)
+            with suppress(ParameterError):  # a script's own class has no hooks, so the binding calls `before_update`
+                self._hooks.add(scheduler.optimizer)
         return self._entries[scheduler]
 
-    def _follow(self, entry: _Entry) -> None:
-        """Call it once the script has had its turn to step the scheduler for the last training step."""
-        if entry.position is not None:
-            return
-        if entry.is_per_step is None:
-            entry.is_per_step = entry.scheduler.last_epoch == entry.first_position + entry.stride
-            self._record()
-        if not entry.is_stale:
-            return
-        entry.is_stale = False
-        if entry.is_per_step:
-            self._catch_up(entry)
-        elif not entry.has_warned and entry.scheduler.last_epoch < self._link.steps:
-            entry.has_warned = True
-            log.warning(
-                "rank %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: "
-                "only a scheduler that steps before each local.step() is advanced automatically",
-                self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
-            )  # fmt: skip
+    def _registered_only(self) -> list[_Entry]:
+        return [entry for entry in self._entries.values() if entry.position is None]
 
     def _catch_up(self, entry: _Entry) -> None:
-        entry.chain.move_to({entry.scheduler: (self._link.steps - entry.first_step) * entry.stride})
+        """Call it once the script has had its turn to step the scheduler for the last training step."""
+        if entry.is_stale and entry.is_per_step:
+            entry.move_to((self._link.steps - entry.first_step) * entry.stride)
+            entry.is_stale = False
 
-    def _record(self) -> None:
-        """Have the job's checkpoints say which schedulers are stepped in every training step."""
-        entries = enumerate(self._entries.values())
-        first_steps = {index: entry.first_step for index, entry in entries if entry.is_per_step}
-        self._user_state()[SCHEDULERS] = json.dumps(first_steps)
+    def _send_reports(self) -> None:
+        worker = self._link.worker
+        if worker is None:
+            return
+        reports = [entry.report(self._link.steps + 1) for entry in self._entries.values()]
+        worker.schedule_reports.send(reports)
+        self._user_state()[SCHEDULERS] = json.dumps(reports)
 
-    def _recorded_first_step(self, entry: _Entry) -> int | None:
-        return self._recorded.get(str(list(self._entries).index(entry.scheduler)))
+    def _follow_reports(self, last_jump: int) -> None:
+        """Correct the stale schedulers by the last round's reports. A collective of the replica."""
+        received = None
+        if self._link.worker is not None:
+            received = [self._link.worker.schedule_reports.received(index) for index in range(len(self._entries))]
+        received = self._layout.replica.leader_value(received)
+        pairs = msgspec.convert(received, list[tuple[Report | None, Report | None]])
+        for entry, (of_job, own) in zip(self._entries.values(), pairs, strict=False):
+            if not entry.is_stale or entry.position is not None:
+                continue
+            if of_job is not None:
+                entry.follow(of_job, own, last_jump)
+            if not entry.is_per_step and (of_job is None or of_job.is_stale):
+                self._warn(entry)
+
+    def _warn(self, entry: _Entry) -> None:
+        if entry.has_warned or entry.scheduler.last_epoch >= self._link.steps:
+            return
+        entry.has_warned = True
+        log.warning(
+            "rank %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
+            "not step with each local.step(), and no worker that has taken all steps has reported its position",
+            self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
+        )  # fmt: skip
+
+    def _recorded_report(self, entry: _Entry) -> Report | None:
+        index = list(self._entries).index(entry.scheduler)
+        if index >= len(self._recorded):
+            return None
+        return self._recorded[index]
 
     def _user_state(self) -> dict[str, Any]:
         if self._layout.store is None:

@@ -55,6 +55,7 @@ class ReplicaSteps:
         steps_before = link.steps
         is_round = link.syncs_next
         self._watch.step(is_round)
+        self.schedules.before_local_step(is_round)
 
         if is_round:
             with self._round(steps_before + 1) as worker:
@@ -67,7 +68,7 @@ class ReplicaSteps:
                 if worker is not None:
                     link.edits.report_loaded_shards()
                     worker.step()
-        self.schedules.after_local_step(steps_before)
+        self.schedules.after_local_step(steps_before, is_round)
 
     def finish(self) -> None:
         with self._round(self._link.steps) as worker:

@@ -21,6 +21,7 @@ from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
+from kvstore.bindings.torch.local_steps.schedule_reports import ScheduleReports
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
@@ -112,6 +113,7 @@ class Worker:
             if isinstance(parameters.source, nn.Module):
                 self._registered_state.add(parameters.source)  # its buffers
         self.facts = RoundFacts(store)
+        self.schedule_reports = ScheduleReports(store)
         self._attach_piggybacks()  # a collective, so it also holds all workers until the slowest has the model
         self._checkpoint_check = CheckpointCheck(store, self.facts)
         self._final_state = FinalState(store, parameters, self._local.round_deadline)
@@ -305,6 +307,7 @@ class Worker:
     def _attach_piggybacks(self) -> None:
         if self.kvstore.num_workers > 1:
             self._local.attach(self.facts)
+            self._local.attach(self.schedule_reports)
         if self.ledger is not None:
             self._local.attach(self.ledger)
 
@@ -324,10 +327,10 @@ class Worker:
         self._checkpoint_check.after_round()
 
     def _count_bytes(self) -> dict[str, int]:
-        """`LocalSteps.stats` reports the traffic of the model, so the table of facts is left out."""
+        """`LocalSteps.stats` reports the traffic of the model, so the small tables are left out."""
         stats = self.kvstore.stats()
-        of_facts = stats["keys"].get(self.facts.key, {})
-        return {name: stats["total"][name] - of_facts.get(name, 0) for name in _BYTE_COUNTERS}
+        tables = [stats["keys"].get(table.key, {}) for table in (self.facts, self.schedule_reports)]
+        return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}

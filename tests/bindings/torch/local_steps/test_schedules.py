@@ -47,57 +47,82 @@ def test_a_chain_reaches_any_position(kind):
             stepping.step()
 
 
-class Script:
-    """`rates` has the rate of each step of the first optimizer. The second one's scheduler is never stepped."""
+EPOCH = 6
+ORDERS = pytest.mark.parametrize("order", ["schedulers first", "local.step first"])
 
-    def __init__(self, store, **settings):
-        net, self.rates = torch.nn.Linear(1, 1), {}
+
+class Script:
+    """`rates` has both optimizers' rates in each step. One scheduler steps in every step, the other once per epoch."""
+
+    def __init__(self, store, order="schedulers first", **settings):
+        net, self.rates, self.order = torch.nn.Linear(1, 1), {}, order
         self.optimizers = [torch.optim.SGD([parameter], 1.0) for parameter in net.parameters()]
         self.per_step = lr_scheduler.ExponentialLR(self.optimizers[0], 0.9)
-        self.per_epoch = lr_scheduler.StepLR(self.optimizers[1], 1)
+        self.per_epoch = lr_scheduler.StepLR(self.optimizers[1], 1, 0.5)
         self.local = LocalSteps(net, 4, store, None, optimizer=self.optimizers, **settings)
         self.local.register_state(*self.optimizers, self.per_step, self.per_epoch)
 
     def train(self, until):
-        while self.local.steps < until:
-            self.rates[self.local.steps] = self.optimizers[0].param_groups[0]["lr"]
-            for stepping in (*self.optimizers, self.per_step, self.local):
-                stepping.step()
+        while (step := self.local.steps) < until:
+            for optimizer in self.optimizers:
+                optimizer.step()
+            self.rates[step] = [optimizer.param_groups[0]["lr"] for optimizer in self.optimizers]
+            if self.order == "local.step first":
+                self.local.step()
+            self.per_step.step()
+            if (step + 1) % EPOCH == 0:
+                self.per_epoch.step()
+            if self.order == "schedulers first":
+                self.local.step()
             wait_for_snapshot(self.local.kvstore)
         return self
 
-    def check_rates(self, steps):
-        assert [self.rates[step] for step in steps] == pytest.approx([0.9**step for step in steps])
+    def check_rates(self, steps, epoch_steps=None):
+        assert [self.rates[step][0] for step in steps] == pytest.approx([0.9**step for step in steps])
+        steps = epoch_steps or steps
+        assert [self.rates[step][1] for step in steps] == pytest.approx([0.5 ** (step // EPOCH) for step in steps])
 
 
-def test_a_joiner_advances_only_the_schedulers_that_step_with_the_training(make_job, caplog):
+@ORDERS
+@pytest.mark.parametrize("settings", [{}, {"delay": 1}, {"fragments": 2}], ids=str)
+def test_a_joiner_has_the_jobs_rates(make_job, caplog, order, settings):
     job = make_job(2, min_workers=2)
-    first, _ = job.parallel(lambda store: Script(store).train(8))
-    joiner = Script(replace(job, 1))
+    first, _ = job.parallel(lambda store: Script(store, order, **settings).train(21))
+    joiner = Script(replace(job, 1), order, **settings)
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda script: script.train(20), [first, joiner]))
-    joiner.check_rates(range(12, 20))
-    assert joiner.per_epoch.get_last_lr() == [1.0]
-    assert caplog.text.count("its StepLR is at step 0") == 1
+        list(pool.map(lambda script: script.train(40), [first, joiner]))
+    _, *counted = joiner.rates  # its first step is discarded
+    joiner.check_rates(counted)
+    assert len(counted) > 10 and "may be behind" not in caplog.text
 
 
+@ORDERS
 @pytest.mark.parametrize("membership", [{}, {"max_workers": 2, "initial_workers": 2, "min_workers": 1}])
-def test_the_first_step_after_a_resume_without_files_has_the_jobs_rate(make_job, tmp_path, membership):
+def test_the_first_step_after_a_resume_without_files_has_the_jobs_rates(make_job, tmp_path, membership, order):
     settings = {"checkpoint_dir": str(tmp_path), "checkpoint_every": 2, **membership}
-    make_job(2, **settings).parallel(lambda store: Script(store).train(12))
+    make_job(2, **settings).parallel(lambda store: Script(store, order).train(12))
     for file in tmp_path.glob("*.worker-*"):
         file.unlink()
     resumed = make_job(2, resume=resume_text(latest_whole(tmp_path)), **settings)
-    for script in resumed.parallel(lambda store: Script(store).train(16)):
+    for script in resumed.parallel(lambda store: Script(store, order).train(16)):
         script.check_rates(range(8, 16))
 
 
-def test_a_straggler_under_balance_has_the_rate_of_the_jobs_step(make_job, monkeypatch):
-    def half_speed_on_rank_1(self):
-        self.own[self._rank] = 2 - self._rank
+@ORDERS
+def test_a_straggler_under_balance_has_the_rates_of_the_jobs_step(make_job, monkeypatch, caplog, order):
+    def half_speed_on_rank_0(self):
+        self.own[self._rank] = 1 + self._rank
         return self.own
 
-    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_1)
-    _, slow = make_job(2).parallel(lambda store: Script(store, balance=True).train(16))
-    assert list(slow.rates) == [0, 1, 2, 3, 4, 6, 8, 10, 12, 14]
-    slow.check_rates(list(slow.rates))
+    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_0)
+    slow, fast = make_job(2).parallel(lambda store: Script(store, order, balance=True).train(24))
+    assert list(slow.rates) == [0, 1, 2, 3, *range(4, 24, 2)]  # it skips the last step of every epoch
+    slow.check_rates(list(slow.rates), epoch_steps=[8, 16, 20])
+    fast.check_rates(range(24))
+    assert "may be behind" not in caplog.text
+
+
+def test_a_scheduler_whose_position_no_worker_knows_is_named(make_job, monkeypatch, caplog):
+    monkeypatch.setattr(Balancer, "next_step", lambda self, steps: steps + 2)
+    make_job(2).parallel(lambda store: Script(store, balance=True).train(16))
+    assert caplog.text.count("its StepLR is at step 0") == 2 and "ExponentialLR" not in caplog.text

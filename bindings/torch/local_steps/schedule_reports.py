@@ -1,0 +1,59 @@
+"""Where each worker's schedulers are at a round. A worker that has skipped steps learns the job's positions from it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvstore.piggyback import Piggyback
+from kvstore.store import KVStore
+from kvstore.values.dtypes import NDArray
+
+MAX_SCHEDULERS = 8
+"""The table is defined before the script registers its schedulers, so it has a fixed size."""
+
+
+class Report(NamedTuple):
+    """One scheduler of one worker, during the `local.step()` that began a round."""
+
+    step: int
+    position: int
+    is_stale: bool
+    """Whether the worker has skipped steps for which this scheduler was not corrected."""
+    is_per_step: bool
+    first_step: int
+    """If `is_per_step`, the step count at which its position was 0."""
+
+
+class ScheduleReports(Piggyback):
+    """The table has a `Report` for each worker and scheduler. Rounds begin after step 0, so zeros mean none."""
+
+    def __init__(self, store: KVStore) -> None:
+        super().__init__("schedules", (store.num_workers, MAX_SCHEDULERS, len(Report._fields)))
+        self._rank = store.rank
+        self._pushed_step = 0
+
+    def send(self, reports: Sequence[Report]) -> None:
+        """Send these with the next rounds, in the order in which the schedulers were registered."""
+        for index, report in enumerate(reports[:MAX_SCHEDULERS]):
+            self.own[self._rank, index] = report
+
+    def before_round(self) -> NDArray:
+        self._pushed_step = int(self.own[self._rank, 0, 0])
+        return self.own
+
+    def received(self, index: int) -> tuple[Report | None, Report | None]:
+        """Return a scheduler's reports in the last completed round: the job's, and this worker's."""
+        if index >= MAX_SCHEDULERS:
+            return None, None
+        reports = {}
+        for rank, (step, position, is_stale, is_per_step, first_step) in enumerate(self.result[:, index].tolist()):
+            if step:
+                reports[rank] = Report(step, position, bool(is_stale), bool(is_per_step), first_step)
+        of_job = next((report for report in reports.values() if not report.is_stale), None)
+        if of_job is None:  # skipped steps only ever leave a scheduler behind
+            of_job = max(reports.values(), key=lambda report: report.position, default=None)
+        own = reports.get(self._rank)
+        if own is not None and own.step != self._pushed_step:  # it is from the worker that had this rank before
+            own = None
+        return of_job, own
