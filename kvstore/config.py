@@ -84,6 +84,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
     join_timeout: seconds to wait at startup for the other processes, once the scheduler has answered. Default:
         `timeout`.
+    grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
+        Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
     retry: seconds after which a gossip worker resends an unanswered request. Pushes and pulls are resent only after a
         lost connection, and then immediately.
     chunk_elements: the maximum number of elements in a chunk, the unit of encoding and of placement on servers.
@@ -137,6 +139,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Duration = 60.0
     peer_timeout: Duration | None = None
     join_timeout: Duration | None = None
+    grace: Annotated[float, msgspec.Meta(ge=0, le=LONGEST), SECONDS.meta] | None = None
     retry: Duration = 5.0
     chunk_elements: Annotated[int, msgspec.Meta(ge=64, le=1 << 26, multiple_of=64), ELEMENTS.meta] = 262_144
     message_bytes: Size = 4 << 20
@@ -173,6 +176,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     def dashboard_port(self) -> int | None:
         """0 for any free port, None for no dashboard."""
         return None if self.dashboard == "off" else int(self.dashboard or 0)
+
+    @property
+    def signal_grace(self) -> float:
+        """The grace period after a signal. The default leaves time to save after a call that waits for `timeout`."""
+        return 2 * self.timeout if self.grace is None else self.grace
 
     @property
     def limits(self) -> Limits:

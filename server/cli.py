@@ -219,7 +219,8 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option("--server-env", multiple=True, metavar="NAME[=VALUE]", help="Environment variable for servers only.")
 @click.option(
     "--grace", type=Amount(SECONDS, "duration"),
-    help="Time that workers get to save and exit after a failure or a signal.  [default: --timeout]",
+    help="Time that workers get to save and exit after a signal or a failure [KVSTORE_GRACE].  "
+    "[default: twice --timeout after a signal, --timeout after a failure]",
 )  # fmt: skip
 @click.option(
     "--min-workers", metavar="N",

@@ -72,6 +72,12 @@ def send(target: int, number: int) -> None:
             os.kill(target, signal.SIGCONT)  # a process that stands still takes SIGTERM once it goes on
 
 
+def stop_now(pid: int) -> None:
+    """End a scheduler, server or supervisor without the grace period that SIGTERM alone would give the workers."""
+    send(pid, signal.SIGTERM)  # first, since SIGINT makes a process that is still starting print a traceback
+    send(pid, signal.SIGINT)
+
+
 class Guard:
     """The launcher's handle on its guard process."""
 

@@ -2,7 +2,7 @@
 
 The supervisor gets the job's settings in its environment and its `Share` as an argument. It sends an `Answer` when its
 processes have started, and another for each rank that the adapter reports as replaced. It ends the job when the
-adapter's process dies.
+adapter's process dies, unless SIGTERM has begun a grace period, in which the other workers may still be saving.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import msgspec
 
 from kvstore.config import environment_of
 from kvstore.errors import JoinError
+from kvstore.launchers import guard
 from kvstore.shared_types import Failure
 
 STOP_TIMEOUT = 8.0
@@ -86,7 +87,8 @@ class Supervised:
 
     def stop(self) -> None:
         """End the supervisor and its processes. The other machines of the job are notified at once."""
-        self._process.terminate()
+        if self.running:  # else its pid may be another process's by now
+            guard.stop_now(self._process.pid)
         if not self.wait(STOP_TIMEOUT):
             self._process.kill()  # its guard kills the rest
             self.wait(STOP_TIMEOUT)

@@ -94,6 +94,10 @@ class Children:
         """Send a signal to a child and its process group."""
         guard.send(-self._latest[process].pid, number)
 
+    def stop_now(self, process: Process) -> None:
+        """Tell the scheduler or a server to exit without waiting for the workers."""
+        guard.stop_now(self._latest[process].pid)
+
     def ignore_endpoint(self, process: Process) -> None:
         """Stop waiting for the endpoint of a process."""
         reading = self._ready_pipes.pop(process, None)

@@ -161,7 +161,7 @@ class EventLoop:
         now = time.monotonic()
         # The adapter's forked children may keep its connection open after its death.
         if resources.adapter is not None and os.getppid() != self._parent:
-            self._perform(supervision.abandoned(signal.SIGKILL))
+            self._perform(supervision.orphaned())
         if (resources.out.broken or resources.err.broken) and not supervision.verdict:
             self._perform(supervision.signalled(signal.SIGPIPE, now))
         for exit in self._local_exits():
@@ -242,11 +242,16 @@ class EventLoop:
 
     def _on_adapter(self, adapter: Connection) -> None:
         """The adapter reports a replaced worker, or has died."""
+        self._take_signals()  # what has killed it may have been sent to the whole job
         try:
             rank = int(adapter.recv_bytes())
         except (EOFError, OSError):
             self._children.selector.unregister(adapter)
-            self._perform(self._supervision.abandoned(signal.SIGKILL))
+            self._perform(self._supervision.orphaned())
+            return
+        if self._supervision.is_interrupted:
+            # On an answer, Ray's adapter would end this job and start another. It waits for our exit instead.
+            self._perform([Exited(role=Role.WORKER, rank=rank, code=1)])
             return
         if self._supervision.takes_workers:
             self._perform([Exited(role=Role.WORKER, rank=rank, code=1, replaced=True)])
@@ -280,8 +285,8 @@ class EventLoop:
                 case Signal(number):
                     if self._gateway is not None:
                         self._gateway.join_server.halt(signal=int(number), text=STOPPING + supervision.verdict)
-                    for worker in supervision.local_workers:
-                        self._children.send_signal(worker, number)
+                    for process in supervision.alive if self._plan.share else supervision.local_workers:
+                        self._children.send_signal(process, number)
                 case Restart(exit) if exit.is_remote:
                     self._remote.restart(exit)
                 case Restart(exit):
@@ -297,6 +302,10 @@ class EventLoop:
     def _say(self, text: str) -> None:
         say(self._resources.err, text)
 
+    def _hurries(self) -> bool:
+        """Return whether a user has pressed Ctrl-C. An adapter's SIGINT asks only for what is under way already."""
+        return self._plan.share is None and signal.SIGINT in self._resources.signals
+
     def _clean_up(self) -> None:
         """End what is left of the job."""
         supervision = self._supervision
@@ -310,9 +319,12 @@ class EventLoop:
             if strays:
                 pids = ", ".join(map(str, sorted(strays)))
                 self._say(f"terminating {len(strays)} processes that the job left behind: {pids}")
-        kill_after = self._plan.kill_after
+        for process in supervision.alive:
+            if process.role is not Role.WORKER:
+                self._children.stop_now(process)
+        kill_after = max(self._plan.kill_after, supervision.saves_until - time.monotonic())
         if supervision.kills or supervision.phase is not Phase.OVER:  # the latter: an exception is propagating
             kill_after = 0.0
-        self._children.close(kill_after, hurries=lambda: bool(self._resources.signals))
+        self._children.close(kill_after, hurries=self._hurries)
         if self._link is not None:
             self._link.close()

@@ -114,7 +114,7 @@ class _Join:
         while self._runs and not self.assignment.code and not self.signals:  # a script may continue after its training
             time.sleep(TICK)
         if self.signals:
-            return self._stop(self.signals.pop())
+            return self._stop(self.signals.pop(0))
         if self.assignment.code:
             return self.assignment.code
         if self.assignment.run:
@@ -143,9 +143,12 @@ class _Join:
         pieces = []
         if self.download and not self.interrupted:
             pieces = self.download.take_requests(self.sent_at)
+        code = self._worker_code
+        if self.interrupted and not leaves:
+            code = None  # reported with `leaves`, or else the launcher would ask for a replacement
         message = JoinHeartbeat(
             run=self.assignment.run,
-            code=self._worker_code,
+            code=code,
             leaves=leaves,
             machine=self.machine,
             round_trip=self.transport.link(LAUNCHER).round_trip,
@@ -244,28 +247,38 @@ class _Join:
         return ""
 
     def _stop(self, number: int) -> int:
-        """Pass a signal on, and give the worker time to save, until another signal comes."""
+        """Pass a signal on, and give the worker the grace period to save. Only Ctrl-C ends that early."""
         self.interrupted = True
         self._send_heartbeat()  # before the worker's end makes the launcher look for a cause
         leaves = bool(self.config.max_workers) and self.assignment.code is None and self.assignment.rank is not None
         if leaves:
-            self._await_departure()
+            leaves = self._await_departure()
         self._signal(number)
-        deadline = time.monotonic() + self.config.timeout
-        while self._runs and not self.signals and time.monotonic() < deadline:
-            time.sleep(TICK)
+        deadline = time.monotonic() + self.config.signal_grace
+        while self._runs and not self._hurries() and time.monotonic() < deadline:
+            if time.monotonic() >= self.sent_at + self.config.heartbeat:
+                self._send_heartbeat()  # a launcher that is being stopped too waits only for those that respond
+            self._receive()
         text = f"stopped by {signal.Signals(number).name}"
         if leaves:
             text = f"worker {self.assignment.rank} has left the job; {text}"
         _say(text)
         return STOPPED + number
 
-    def _await_departure(self) -> None:
-        """The job must learn of it first: a script that closes its store on a signal would seem to have finished."""
+    def _hurries(self) -> bool:
+        return signal.SIGINT in self.signals
+
+    def _await_departure(self) -> bool:
+        """The job must learn of it first: a script that closes its store on a signal would seem to have finished.
+
+        Returns False if the whole job is being stopped, in which case the worker stays in it to save.
+        """
         deadline = time.monotonic() + DEPARTURE
         while time.monotonic() < deadline:
-            if any(answer.code is not None for answer in self._receive()):
-                return
+            for answer in self._receive():
+                if answer.code is not None or answer.signal:
+                    return answer.code is not None
+        return True
 
     def _signal(self, number: int) -> None:
         if self.child is not None and self._runs:
@@ -292,7 +305,7 @@ class _Join:
 
     def _end_worker(self, kill_after: float) -> None:
         if self.child is not None and self.child.returncode is None:
-            guard.end(self.mark, [self.child.pid], kill_after, hurries=lambda: bool(self.signals))
+            guard.end(self.mark, [self.child.pid], kill_after, hurries=self._hurries)
             self.child.poll()
         if self.guard is not None:
             self.guard.dismiss()

@@ -17,7 +17,7 @@ import click
 from msgspec import structs
 
 from kvstore.compression.kernels import threads
-from kvstore.config import ENVIRONMENT, Config, environment_of, read_config
+from kvstore.config import ENVIRONMENT, LONGEST, Config, environment_of, read_config
 from kvstore.errors import ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
@@ -52,6 +52,8 @@ def launch(options: Mapping[str, Any]) -> int:
             _say(f"-n {placement.workers} leaves no worker for {', '.join(placement.unused)}")
     slots = placement.remote if placement else ()
     env = environment_of(**{name: options[name] for name in _FOR_ALL}) | variables(options["env"], os.environ)
+    if options["grace"] is not None:
+        env |= environment_of(grace=min(options["grace"], LONGEST))  # the option allows `inf`
     dropped = set(SET_BY_LAUNCHER)
     if ENVIRONMENT["job"] not in os.environ:
         dropped -= {ENVIRONMENT["min_workers"], ENVIRONMENT["max_workers"]}
@@ -96,7 +98,7 @@ def launch(options: Mapping[str, Any]) -> int:
         threads.configured_threads({**environment, **own}.get(threads.SETTING, ""))
     here, each = plan.local_workers, options["gpus_per_worker"]
     gpus = find_gpus({**environment, **plan.worker_env}, each) if here else Gpus(per_worker=each)
-    plan = replace(plan, gpus=gpus, grace=plan.grace if options["grace"] is None else options["grace"])
+    plan = replace(plan, gpus=gpus)
     for text in filter(None, (plan.remark(os.environ), gpus.remark(here), _short_timeout(config))):
         _say(text)
     run = partial(_supervise, make_ssh=partial(ssh_workers, options, slots, config) if slots else None)

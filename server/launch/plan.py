@@ -49,12 +49,13 @@ class Plan:
     """One launch on this machine.
 
     command: program and arguments of every worker. The options of `gradkv launch` explain `workers`, `servers`,
-        `remote_workers`, `gossip`, `min_workers`, `restarts`, `imports` and `grace`.
+        `remote_workers`, `gossip`, `min_workers`, `restarts` and `imports`.
     initial: how many workers an elastic job starts with, else 0. `workers` and `remote_workers` then count slots.
     host, port: where the scheduler listens; port 0 lets the system choose.
     public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
     env, worker_env, server_env: variables for all processes, for workers only, for servers only.
     gpus: those of this machine, and how many each worker gets.
+    grace, signal_grace: seconds that workers get to save and exit after a failure; after a signal, if that differs.
     notice: seconds added to `grace` when the scheduler dies, since the others need that long to notice.
     drain: seconds that servers and scheduler get to exit on their own after the last worker; longer than the scheduler
         waits for servers to leave.
@@ -87,6 +88,7 @@ class Plan:
     server_env: Mapping[str, str] = field(default_factory=dict)
     gpus: Gpus = field(default_factory=Gpus)
     grace: float = Config().timeout
+    signal_grace: float | None = None
     notice: float = 0.0
     drain: float = 8.0
     kill_after: float = 5.0
@@ -267,7 +269,8 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
         env |= environment_of(snapshot_dir=directory or None, snapshot_every=config.snapshot_every or None)
     return Plan(
         env=env, resume=resume, min_workers=config.min_workers, restarts=config.max_restarts or 0,
-        imports=config.modules, dashboard=config.dashboard_port, grace=config.timeout,
+        imports=config.modules, dashboard=config.dashboard_port,
+        grace=config.timeout if config.grace is None else config.grace, signal_grace=config.signal_grace,
         start_timeout=max(START, config.join_timeout or 0.0),
         notice=silence_limit(config) + 2 * config.heartbeat, **fields,
     )  # fmt: skip

@@ -21,6 +21,7 @@ from enum import Enum, auto
 from kvstore.errors import listed_ranks
 from kvstore.network.messages import Exited, Status
 from kvstore.runtime.roster import SlotState
+from kvstore.server.grace import EXPLAIN_AFTER
 from kvstore.server.launch.exits import Exit, describe_loss, shell_code
 from kvstore.server.launch.output import Process
 from kvstore.server.launch.plan import Plan
@@ -40,8 +41,6 @@ from kvstore.server.process import STOPPED
 from kvstore.shared_types import Role
 
 SCHEDULER = Process(Role.SCHEDULER, 0)
-EXPLAIN_AFTER = 3.0
-"""Seconds of the grace period after which a message names the workers that have not exited."""
 
 
 class Phase(Enum):
@@ -56,7 +55,7 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Signal:
-    """Send a signal to the workers and their descendants."""
+    """Send a signal to the workers and their descendants; if those are another launcher's, to our own processes."""
 
     number: int
 
@@ -98,6 +97,8 @@ class Supervision:
         is_stopped: the job did not run to its end, so remote workers have to be stopped too.
         restarts_job: the job is to start again from its last checkpoint.
         is_interrupted: a signal has stopped the job.
+        saves_until: the end of the grace period that SIGTERM or SIGHUP has begun. Even after the workers have exited,
+            nothing is killed before then: a server may be writing their checkpoint.
         kills: the remaining processes are to be killed at once, without a SIGTERM first.
     """
 
@@ -115,6 +116,7 @@ class Supervision:
         self.is_stopped = False
         self.restarts_job = False
         self.is_interrupted = False
+        self.saves_until = -math.inf
         self.kills = False
         self._signals: set[int] = set()
         self._exits: list[Exit] = []  # of the processes that were not replaced
@@ -167,27 +169,38 @@ class Supervision:
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:
-        """Pass the launcher's signal on to the workers. If they are being stopped already, end the job at once."""
-        if self.plan.share is not None:
-            return self.abandoned(number)
+        """Pass the first signal on to the workers. Only SIGINT ends a grace period early: SIGTERM often repeats."""
+        if number == signal.SIGINT and self.plan.share is not None:  # from `Supervised.stop`
+            return self.abandoned(signal.SIGTERM)
         self._signals.add(number)
-        if self.phase is Phase.GRACE:
+        if number == signal.SIGINT and self.phase is Phase.GRACE:
             self._end()
             if self.is_interrupted:  # for the second time
                 self.kills = True
                 return [Say("killing the job")]
             return []
-        if self.phase is Phase.OVER and not self.restarts_job:
+        if self.is_interrupted or (self.phase is Phase.OVER and not self.restarts_job):
             return []
         self.is_interrupted = True
         self.restarts_job = False
-        self._set_verdict(f"stopped by {signal.Signals(number).name}", STOPPED + number)
+        if self.phase is not Phase.GRACE:  # else the failure counts, which came first
+            self._set_verdict(f"stopped by {signal.Signals(number).name}", STOPPED + number)
+            if self.plan.share is not None:
+                self.closing_message = ""  # the workers' launcher reports that
         if self.phase is Phase.OVER:
             return []
-        self._enter_grace(now, self.plan.grace)
+        self._enter_grace(now, self.plan.grace if self.plan.signal_grace is None else self.plan.signal_grace)
+        if number in (signal.SIGTERM, signal.SIGHUP):
+            self.saves_until = self._deadline
         if number != signal.SIGINT:
             number = signal.SIGTERM
         return [Signal(number), *self.tick(now)]
+
+    def orphaned(self) -> list[Action]:
+        """The adapter's process has died. In a job that is told to stop, it is only the first worker to have exited."""
+        if self.is_interrupted:
+            return []
+        return self.abandoned(signal.SIGKILL)
 
     def abandoned(self, number: int) -> list[Action]:
         """End the job at once, by this signal, because the adapter asks for it or has died.
@@ -197,6 +210,7 @@ class Supervision:
         if self.phase is Phase.OVER:
             return []
         self.kills = number == signal.SIGKILL
+        self.saves_until = -math.inf
         self.exit_code = self.exit_code or STOPPED + number
         self._enter(Phase.OVER)
         servers = [process for process in self.alive if process.role is Role.SERVER]

@@ -115,6 +115,15 @@ class Membership:
         error = PeerLostError(text, role=str(Role.SCHEDULER), rank=0, age=0.0)
         return [failed(process.node, error) for process in self._connected()]
 
+    @property
+    def is_needed(self) -> bool:
+        """Whether a worker is in the job and still connected, or the servers are about to leave a job that is over."""
+        if not self.started:
+            return False
+        if self._ending.job_is_over:
+            return True
+        return any(slot.process is None or slot.process.reachable for slot in self.table.live_workers())
+
     def status(self, sequence: int, now: float) -> messages.Status:
         if self.started:
             processes = [slot.status(now) for slot in self.table.slots()]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +16,7 @@ from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop
 from kvstore.runtime.state_machine import Send
+from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.observe.web import Observer
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory
 from kvstore.server.scheduler.membership import Membership
@@ -34,7 +34,7 @@ def run_scheduler(
     journal: Path | None = None,
     observer: Observer | None = None,
 ) -> int:
-    """Serve one job; blocks until it is over. Belongs to the main thread, whose SIGTERM and SIGINT end it.
+    """Serve one job; blocks until it is over. Belongs to the main thread, whose signals end it: see `grace`.
 
     Args:
         config: a job without servers is a gossip job.
@@ -65,6 +65,8 @@ def run_scheduler(
             loop = Loop.for_job(config, scheduler, transport, scheduler.job)
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught), after_step)
+            grace = GracePeriod(config.signal_grace, "the scheduler")
+            loop.run(lambda: grace.is_over(caught, scheduler.is_needed, time.monotonic()), after_step)
             if scheduler.restart_reason:
                 reason = f"{scheduler.restart_reason}, so the job must restart"
                 _log.error(reason)
@@ -75,8 +77,8 @@ def run_scheduler(
                 if file is not None:
                     file.remove()
                 return 0
-            loop.perform(scheduler.abandon(f"it was terminated by {signal.Signals(caught[0]).name}"))
-            return STOPPED + caught[0]
+            loop.perform(scheduler.abandon(f"it was terminated by {cause(caught).name}"))
+            return STOPPED + cause(caught)
     finally:
         transport.close(flush=FLUSH)
         observer.close()

@@ -34,6 +34,7 @@ from kvstore.runtime.member import Member, MemberState, MemberStateMachine
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.runtime.trace import Timer, Trace
+from kvstore.server.grace import GracePeriod, cause
 from kvstore.server.process import FLUSH, STOPPED, caught_signals, release_memory, tune_malloc
 from kvstore.server.shard.aggregate import NewArray
 from kvstore.server.shard.checkpoint.periodic import PartWriter, at_once
@@ -80,6 +81,13 @@ class ServerStateMachine(MemberStateMachine):
     @property
     def finished(self) -> bool:
         return self.member.state in (MemberState.LEFT, MemberState.FAILED)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a worker is in the job, or this server is about to leave a job that is over."""
+        roster = self.member.roster
+        has_workers = len(roster.gone(Role.WORKER)) < self._config.num_workers
+        return self.member.joined and (has_workers or roster.job_is_over)
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         if isinstance(message, messages.AskStatus):
@@ -198,7 +206,7 @@ class ServerStateMachine(MemberStateMachine):
 def run_server(
     config: Config, *, imports: Sequence[str] = (), ready: Callable[[str], None] = lambda endpoint: None
 ) -> int:
-    """Serve until all workers are gone; blocks. Belongs to the main thread, whose SIGTERM and SIGINT end it.
+    """Serve until all workers are gone; blocks. Belongs to the main thread, whose signals end it: see `grace`.
 
     `imports`: see `import_modules`. `ready` is called with the first endpoint once it listens. Returns 0 when the job
     is over, 1 when this server could not join or lost the job, 128 + n for signal n. Raises ConfigError if a module
@@ -212,9 +220,9 @@ def run_server(
     network = ZmqTransport(config)
     transport = SharedTransport(network, config)
     compiler, writer = ThreadPoolExecutor(1, "kernels"), ThreadPoolExecutor(1, "snapshots")
-    caught: list[int] = []
-    try:
-        with caught_signals(transport.wake) as caught:
+    grace = GracePeriod(config.signal_grace, "a server")
+    with caught_signals(transport.wake) as caught:
+        try:
             bound = [transport.bind(wanted) for wanted in bind_endpoints(config)]
             is_public = bound[0].startswith("tcp://") and not is_loopback(split_tcp(bound[0])[0])
             endpoint = advertise(config, bound, network.offer_gateway(bound[0]) if is_public else 0)
@@ -231,18 +239,21 @@ def run_server(
             loop.perform(server.member.join(time.monotonic()))
             loop.after_refusals = release_memory
             loop.run(lambda: bool(caught))
+            in_a_hurry.set()  # from now on checkpoints are written without pauses: the machine may be gone in seconds
+            loop.run(lambda: grace.is_over(caught, server.is_needed, time.monotonic()))
             if trace is not None:
                 trace.write(member.job, Role.SERVER, member.rank or 0)
+            if caught and member.state is not MemberState.LEFT:
+                return STOPPED + cause(caught)
             if server.member.error is not None:
                 if member.rank is None and (refused := why_refused(member.scheduler, config)):
                     log.error("%s: %s", *refused)
                 return 1
-            return STOPPED + caught[0] if caught else 0
-    finally:
-        in_a_hurry.set()  # a checkpoint that is being written is finished without pauses
-        transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
-        for threads in (compiler, writer):
-            threads.shutdown(wait=False, cancel_futures=True)
+            return 0
+        finally:
+            compiler.shutdown(wait=False, cancel_futures=True)
+            writer.shutdown()  # while signals are still caught, so that none cuts a checkpoint short
+            transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
 
 
 def import_modules(names: Sequence[str]) -> None:

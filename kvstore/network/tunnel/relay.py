@@ -101,7 +101,8 @@ class Relay:
 
 
 async def main(control: socket.socket) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # its process may need the link to save a checkpoint and to leave
+    for number in (signal.SIGTERM, signal.SIGHUP):  # its process may need the link to save a checkpoint and to leave
+        signal.signal(number, signal.SIG_IGN)
     set_log_level("warning")
     with contextlib.suppress(OSError, ValueError):  # a gateway has dozens of connections for each worker
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]

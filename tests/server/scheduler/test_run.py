@@ -141,19 +141,19 @@ def test_job_from_start_to_end(programs: list[subprocess.Popen[str]], participan
     assert scheduler.wait(DEADLINE) == 0
 
 
-def test_signal_ends_it_and_all_are_notified(
+def test_sigint_ends_it_and_all_are_notified(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:
     scheduler, port = start_scheduler(programs, 1)
     members = join(participants, port, 1, Role.WORKER, Role.SERVER)
     run_until(participants, lambda: all(member.state is MemberState.ACTIVE for member in members))
-    scheduler.send_signal(signal.SIGTERM)
+    scheduler.send_signal(signal.SIGINT)
     run_until(participants, lambda: all(member.state is MemberState.FAILED for member in members))
     for member in members:
         assert isinstance(member.error, PeerLostError)
         assert (member.error.role, member.error.rank) == ("scheduler", 0)
-        assert "terminated by SIGTERM" in member.error.text
-    assert scheduler.wait(DEADLINE) == 128 + signal.SIGTERM
+        assert "terminated by SIGINT" in member.error.text
+    assert scheduler.wait(DEADLINE) == 128 + signal.SIGINT
 
 
 def test_stopped_worker_is_lost_and_notified_when_it_wakes(
