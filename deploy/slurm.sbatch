@@ -15,6 +15,10 @@
 
 export OMP_NUM_THREADS="${SLURM_CPUS_PER_TASK:-1}"
 
+# The time limit, scancel and pre-emption send SIGTERM. bash runs this trap once srun has exited, so the workers have
+# until Slurm's SIGKILL to save, and no further attempt starts.
+trap 'exit 143' TERM
+
 # Each task is a worker; kvstore.create('dist_sync') starts scheduler and servers. If one fails, all exit.
 # If KVSTORE_CHECKPOINT_DIR names a shared directory, the next attempt resumes from it.
 for attempt in 1 ${KVSTORE_CHECKPOINT_DIR:+2 3 4}; do

@@ -32,7 +32,8 @@ MALLOC_ENVIRONMENT = {variable: str(value) for variable, (_, value) in _MALLOC.i
 def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[int]]:
     """Put signals that ask this process to end into the list instead, and call `wake` after each.
 
-    Outside the main thread nothing is caught. SIGHUP stays ignored where it was (nohup).
+    Outside the main thread nothing is caught. SIGHUP stays ignored where it was (nohup). SIGUSR1 and SIGUSR2 do
+    nothing: `sbatch --signal` sends them to all processes of a job, to warn the workers of its time limit.
     """
     caught: list[int] = []
 
@@ -46,6 +47,9 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                     before[number] = signal.signal(number, catch)
+            for number in (signal.SIGUSR1, signal.SIGUSR2):
+                if signal.getsignal(number) == signal.SIG_DFL:
+                    before[number] = signal.signal(number, lambda *_: None)  # workers would inherit SIG_IGN
         yield caught
     finally:
         for known, handler in before.items():

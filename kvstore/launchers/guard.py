@@ -36,8 +36,12 @@ def survivors(job: str, groups: Iterable[int]) -> set[int]:
     if not (_PROC / "self" / "environ").exists():
         return {-group for group in groups if _group_lives(group)}
     mark, wanted = f"{MARK}={job}\0".encode(), set(groups)
-    pids = {int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit()} - {os.getpid()}
-    return {pid for pid in pids if _belongs(pid, mark, wanted)}
+    return {pid for pid in _other_pids() if _belongs(pid, mark, wanted)}
+
+
+def group_runs(group: int) -> bool:
+    """Return whether a process of this group lives. Without /proc, zombies cannot be told apart, so it says no."""
+    return (_PROC / "self" / "environ").exists() and any(_belongs(pid, None, {group}) for pid in _other_pids())
 
 
 def end(
@@ -112,13 +116,19 @@ class Guard:
             self._process.stdin.flush()
 
 
-def _belongs(pid: int, mark: bytes, groups: set[int]) -> bool:
+def _other_pids() -> set[int]:
+    return {int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit()} - {os.getpid()}
+
+
+def _belongs(pid: int, mark: bytes | None, groups: set[int]) -> bool:
     try:
         # The name, field 2, stands in brackets and may hold anything; state and group are fields 3 and 5.
         fields = (_PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
         if fields[0] in "ZX":  # zombie or dead
             return False
-        return int(fields[2]) in groups or mark in (_PROC / str(pid) / "environ").read_bytes() + b"\0"
+        if int(fields[2]) in groups:
+            return True
+        return mark is not None and mark in (_PROC / str(pid) / "environ").read_bytes() + b"\0"
     except (OSError, IndexError):  # it ended meanwhile, or belongs to another user
         return False
 
@@ -133,7 +143,7 @@ def _group_lives(group: int) -> bool:
 
 def main(job: str, *directories: str) -> int:
     """Watch the launcher through standard input; return the exit code."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     groups: list[int] = []
     for line in sys.stdin:

@@ -84,6 +84,9 @@ class Children:
     def exit_code(self, process: Process) -> int | None:
         return exit_code(self._latest[process])
 
+    def group_runs(self, process: Process) -> bool:
+        return guard.group_runs(self._latest[process].pid)
+
     def is_suspended(self, process: Process) -> bool:
         """Return whether a signal has stopped it, and it has not continued since."""
         with suppress(AttributeError, ChildProcessError):  # the system has no `waitid`; the child has exited

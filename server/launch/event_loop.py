@@ -177,10 +177,15 @@ class EventLoop:
         exits = []
         for process in self._supervision.alive:
             code = self._children.exit_code(process)
-            if code is not None:
+            if code is not None and not self._still_saves(process):
                 exits.append(Exit(process, code))
         # Among simultaneous exits, a killed process is the cause, rather than one that complained about it.
         return sorted(exits, key=lambda exit: exit.code)
+
+    def _still_saves(self, process: Process) -> bool:
+        """SIGTERM kills a shell script at once, while the program that it has started may be saving."""
+        is_in_grace = time.monotonic() < self._supervision.saves_until
+        return is_in_grace and process.role is Role.WORKER and self._children.group_runs(process)
 
     def _poll_remote_workers(self, gateway: Gateway, now: float) -> None:
         supervision = self._supervision

@@ -84,6 +84,7 @@ class _Join:
         self.last_rank: int | None = None  # of the latest worker
         self.last_local_rank: int | None = None
         self.child: subprocess.Popen[bytes] | None = None
+        self.terminated: subprocess.Popen[bytes] | None = None  # the latest child that was told to stop by SIGTERM
         self.download: Download | None = None  # of the checkpoint for the current run; the worker starts after it
         self.display = TransferDisplay(self.config.progress)
         self.mark = new_job()  # goes into the worker's environment, where `guard` finds it and its descendants
@@ -132,7 +133,12 @@ class _Join:
 
     @property
     def _worker_code(self) -> int | None:
-        return None if self.child is None else exit_code(self.child)
+        if self.child is None:
+            return None
+        code = exit_code(self.child)
+        if code is not None and self.child is self.terminated and guard.group_runs(self.child.pid):
+            return None  # SIGTERM kills a shell script at once, while the program that it has started may be saving
+        return code
 
     @property
     def _runs(self) -> bool:
@@ -281,6 +287,8 @@ class _Join:
         return True
 
     def _signal(self, number: int) -> None:
+        if number != signal.SIGINT:
+            self.terminated = self.child
         if self.child is not None and self._runs:
             guard.send(-self.child.pid, signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
 
@@ -307,6 +315,7 @@ class _Join:
         if self.child is not None and self.child.returncode is None:
             guard.end(self.mark, [self.child.pid], kill_after, hurries=self._hurries)
             self.child.poll()
+        self.terminated = None
         if self.guard is not None:
             self.guard.dismiss()
             self.guard = None

@@ -101,7 +101,8 @@ class Relay:
 
 
 async def main(control: socket.socket) -> None:
-    for number in (signal.SIGTERM, signal.SIGHUP):  # its process may need the link to save a checkpoint and to leave
+    # These may be sent to a whole job. Its process then needs the link to save a checkpoint and to leave.
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     set_log_level("warning")
     with contextlib.suppress(OSError, ValueError):  # a gateway has dozens of connections for each worker
