@@ -252,8 +252,8 @@ def run_server(
             return 0
         finally:
             compiler.shutdown(wait=False, cancel_futures=True)
-            writer.shutdown()  # while signals are still caught, so that none cuts a checkpoint short
             transport.close(flush=0.0 if caught else FLUSH)  # after a signal, the scheduler has mostly ended too
+            writer.shutdown()  # while signals are still caught, so that none cuts a checkpoint short
 
 
 def import_modules(names: Sequence[str]) -> None:

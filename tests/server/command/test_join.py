@@ -149,7 +149,7 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
         assert "gradkv3_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
         child(joined, "worker").kill()
         assert read_until(joined, "result.*") == "result 1 True 3 [-6.]"
-        child(launcher, "server").terminate()  # which lets it finish its snapshot
+        child(launcher, "server").send_signal(signal.SIGINT)  # which lets it finish its snapshot
         assert read_until(joined, "result.*") == "result 1 False 2 [-6.]"
         worker = child(joined, "worker")
         launcher.send_signal(signal.SIGINT)

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from kvstore.config import read_config
 from kvstore.launchers.supervised import Share
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.output import Process
-from kvstore.server.launch.plan import Plan
+from kvstore.server.launch.plan import Plan, plan_of
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.supervision import Action, Dismiss, Phase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Role
@@ -187,6 +188,30 @@ TABLE: dict[str, tuple[list[tuple[Any, ...]], list[Action], Phase, int]] = {
         Phase.OVER,
         130,
     ),
+    "SIGTERM and SIGHUP may repeat": (
+        [("signalled", TERM, 1.0), ("signalled", HUP, 1.1), ("signalled", TERM, 1.2)],
+        [],
+        Phase.GRACE,
+        143,
+    ),
+    "a repeated SIGTERM does not extend the grace period": (
+        [("signalled", TERM, 1.0), ("signalled", TERM, 5.0), ("tick", 6.0)],
+        [],
+        Phase.OVER,
+        143,
+    ),
+    "Ctrl-C after SIGTERM": (
+        [("signalled", TERM, 1.0), ("signalled", INT, 1.5)],
+        [Say("killing the job")],
+        Phase.OVER,
+        143,
+    ),
+    "a worker dies of SIGTERM before the launcher gets it": (
+        [("exited", Exit(W1, -TERM), 1.0), ("signalled", TERM, 1.1)],
+        [Signal(TERM)],
+        Phase.GRACE,
+        143,
+    ),
     "a signal while killing changes nothing": (
         [("signalled", INT, 1.0), ("signalled", INT, 1.5), ("signalled", TERM, 1.6)],
         [],
@@ -202,6 +227,24 @@ def test_running_job(name: str) -> None:
     supervision = running()
     assert play(supervision, *events) == actions
     assert (supervision.phase, supervision.exit_code) == (phase, code)
+
+
+def test_a_signal_has_a_grace_period_of_its_own_in_which_nothing_restarts() -> None:
+    supervision = running(restarts=3, checkpoints="saved", signal_grace=100.0)
+    supervision.signalled(TERM, 1.0)
+    assert supervision.exited(Exit(W0, -TERM), 2.0) == [report(W0, -TERM)]
+    assert supervision.exited(Exit(S0, 143), 2.5) == [report(S0, 143)]
+    supervision.tick(100.9)
+    assert (supervision.phase, supervision.saves_until, supervision.restarts_job) == (Phase.GRACE, 101.0, False)
+
+
+@pytest.mark.parametrize(
+    ("variables", "periods"),
+    [({}, (60, 120)), ({"KVSTORE_TIMEOUT": "5"}, (5, 10)), ({"KVSTORE_GRACE": "5min"}, (300, 300))],
+)
+def test_the_grace_periods_after_a_failure_and_a_signal(variables: dict[str, str], periods: tuple[int, int]) -> None:
+    plan = plan_of(read_config(variables, ()), command=("true",), workers=2, servers=1, gossip=False)
+    assert (plan.grace, plan.signal_grace) == periods
 
 
 def test_a_process_that_stood_still_is_to_blame_not_who_lost_it() -> None:

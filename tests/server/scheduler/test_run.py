@@ -156,6 +156,12 @@ def test_sigint_ends_it_and_all_are_notified(
     assert scheduler.wait(DEADLINE) == 128 + signal.SIGINT
 
 
+def test_sigterm_ends_it_at_once_before_the_job_has_started(programs: list[subprocess.Popen[str]]) -> None:
+    scheduler, _ = start_scheduler(programs, 1)
+    scheduler.terminate()
+    assert scheduler.wait(DEADLINE) == 128 + signal.SIGTERM
+
+
 def test_stopped_worker_is_lost_and_notified_when_it_wakes(
     programs: list[subprocess.Popen[str]], participants: list[Participant]
 ) -> None:

@@ -1,0 +1,97 @@
+"""The workers of jobs that are told to stop. They talk to the test through files in the folder `HERE`."""
+
+import os
+import time
+from contextlib import suppress
+
+import psutil
+
+PRELUDE = """
+import os, pathlib, signal, time
+import numpy as np, psutil
+import kvstore
+
+here = pathlib.Path(os.environ["HERE"])
+
+def until(condition):
+    deadline = time.monotonic() + 100
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+def tell(name, text=""):
+    (here / f"writing-{kv.rank}").write_text(str(text))
+    (here / f"writing-{kv.rank}").rename(here / f"{name}-{kv.rank}")
+"""
+
+# It needs the scheduler and the servers after the signal. Worker 1 still needs them after worker 0 has died.
+WITH_HANDLER = f"""{PRELUDE}
+def has_died(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+caught = []
+for number in (signal.SIGTERM, signal.SIGHUP):
+    signal.signal(number, lambda *_: caught.append(True))
+signal.signal(signal.SIGUSR1, lambda *_: None)
+with kvstore.create("dist_sync") as kv:
+    kv.set_optimizer("sgd", learning_rate=1.0)
+    value = np.zeros(1000, np.float32)
+    kv.broadcast("w", value, out=value)
+    kv.pushpull("w", np.ones(1000, np.float32), out=value)
+    tell("ready", os.getpid())
+    until(lambda: caught)
+    tell("caught")
+    until((here / "go").exists)
+    kv.pushpull("w", np.ones(1000, np.float32), out=value)
+    kv.save(here / "saved")
+    if kv.rank == 1:
+        until(lambda: has_died(int((here / "ready-0").read_text())))
+        watched_until = time.monotonic() + 0.5  # a supervisor looks at its parent every 0.1 s
+        while time.monotonic() < watched_until:
+            kv.pull("w", out=value)
+    tell("saved", value[0])
+if kv.rank == 0:
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def until(condition, seconds=100):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def told(here, name, seconds=100):
+    """Wait for this message of both workers, and return its texts."""
+    files = [here / f"{name}-{rank}" for rank in range(2)]
+    until(lambda: all(file.exists() for file in files), seconds)
+    return [file.read_text() for file in files]
+
+
+def processes_of(here):
+    """The living processes that were started with this folder, in the order of their pids."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            if process.pid != os.getpid() and process.environ().get("HERE") == str(here):
+                found.append(process)
+    return found
+
+
+def send(processes, *numbers):
+    for process in processes:
+        for number in numbers:
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+
+def assert_saves(here):
+    """Let workers `WITH_HANDLER` that have got the signal go on."""
+    (here / "go").touch()
+    assert told(here, "saved", seconds=30) == ["-4.0", "-4.0"]
+    assert (here / "saved").exists()

@@ -1,0 +1,88 @@
+"""A real Slurm cluster of one node, with its own munge key and files, in a network namespace of its own."""
+
+import os
+import secrets
+import shutil
+import socket
+import subprocess
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from scripts.bench.network import Network, hosts, inside, made
+from tests.server.command.stop.jobs import until
+
+CONFIG = """
+ClusterName=test
+SlurmctldHost={host}(127.0.0.1)
+SlurmUser=root
+AuthInfo=socket={folder}/munge.socket
+StateSaveLocation={folder}/state
+SlurmdSpoolDir={folder}/spool
+SlurmctldPidFile={folder}/slurmctld.pid
+SlurmdPidFile={folder}/slurmd.pid
+MailProg=/bin/true
+MpiDefault=none
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SlurmdParameters=config_overrides
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
+NodeName=localhost NodeHostname={host} NodeAddr=127.0.0.1 CPUs=64
+PartitionName=all Nodes=localhost Default=YES
+"""
+"""KillWait has its default: SIGKILL comes 30 s after SIGTERM. Without cgroups, a job is a tree of processes."""
+
+
+class Cluster:
+    def __init__(self, namespace, config):
+        self.namespace, self.config = namespace, config
+
+    def run(self, *words, **variables):
+        """Return the output of one of Slurm's commands."""
+        environment = {**os.environ, "SLURM_CONF": str(self.config), **variables}
+        with inside(self.namespace):
+            done = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=60, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip()
+
+    def state(self, job):
+        return self.run("squeue", "--noheader", "--states=all", "--format=%T", f"--jobs={job}")
+
+
+@contextmanager
+def slurm_cluster(folder):
+    """`folder` needs a short path, for the sockets."""
+    path = f"{os.environ['PATH']}:/usr/sbin"
+    programs = {name: shutil.which(name, path=path) for name in ("munged", "slurmctld", "slurmd", "sbatch")}
+    if not all(programs.values()):
+        pytest.skip("Slurm is not installed: apt-get install munge slurmctld slurmd slurm-client")
+    for name in ("state", "spool"):
+        (folder / name).mkdir()
+    (folder / "munge.key").touch(mode=0o600)
+    (folder / "munge.key").write_bytes(secrets.token_bytes(128))
+    config = folder / "slurm.conf"
+    config.write_text(CONFIG.format(folder=folder, host=socket.gethostname().partition(".")[0]))
+    network = Network(f"slurm-test{os.getpid()}", 1)
+    cluster = Cluster(network.host(0), config)
+
+    with made(network), hosts(network), ExitStack() as daemons:
+
+        def start(name, *arguments):
+            log = daemons.enter_context((folder / f"{name}.log").open("w"))
+            with inside(cluster.namespace):
+                daemon = subprocess.Popen(
+                    [programs[name], *arguments], env={**os.environ, "SLURM_CONF": str(config)},
+                    stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                )  # fmt: skip
+            daemons.enter_context(daemon)
+            daemons.callback(daemon.kill)
+
+        files = {"socket": "socket", "key-file": "key", "pid-file": "pid", "seed-file": "seed"}
+        start("munged", "--foreground", "--force", *(f"--{name}={folder}/munge.{end}" for name, end in files.items()))
+        until((folder / "munge.socket").exists)
+        start("slurmctld", "-D")
+        start("slurmd", "-D", "-N", "localhost")
+        until(lambda: cluster.run("sinfo", "--noheader", "--format=%T") == "idle")
+        yield cluster
