@@ -9,6 +9,8 @@ A checkpoint holds the state of one step: that in which the round of the first f
     write         in the next step after both, and before any other round begins
 
 The servers need no copy, since no round begins between `copy` and `write`.
+
+Every round goes through these calls. If no checkpoint is due, `write` keeps it in memory, for the case of SIGTERM.
 """
 
 from __future__ import annotations
@@ -35,10 +37,11 @@ class StepCheckpoints:
         """Tell all workers of a checkpoint at `step`, if one is due. Call it before each round of these keys.
 
         The announcement reaches them with that round's result. `step` is `rounds_ahead` rounds after this one.
+        In a process that SIGTERM is about to end, this does not return.
         """
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
-        """Copy the state if a checkpoint was announced for this step. `more` adds to this worker's own state."""
+        """Copy the state of this step. `more` adds to this worker's own state."""
 
     @property
     def has_copy(self) -> bool:

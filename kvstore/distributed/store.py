@@ -431,6 +431,7 @@ class DistStore(KVStore):
                 self._calls.flush()
                 self._deliveries.write_arrived()
         finally:
+            self._checkpoints.close()
             self._closed = True
             self._calls.close(leave=not failed)
             self._keys.clear()

@@ -9,7 +9,7 @@ import logging
 import math
 import os
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.compression.kernels.threads import RunTasks, in_order, in_parallel
 from kvstore.config import Config
@@ -17,7 +17,7 @@ from kvstore.distributed.operation import Operation, Part, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.network.addresses import scheduler_endpoint
-from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Progress, Start
+from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Progress, Start, WriteSnapshot
 from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
@@ -41,6 +41,8 @@ class WorkerStateMachine(MemberStateMachine):
         self.session: Session | None = None
         self.snapshot_rounds: tuple[int, ...] = ()
         """The rounds of the last few snapshots that were announced. The announcing worker may be several ahead."""
+        self.on_other_stops: Callable[[WriteSnapshot | None], None] = lambda request: None
+        """Called with the request of another worker that is told to stop, or with None if one has left the job."""
         self._config = config
         self.announced: tuple[Transfer, int, int] | None = None
         """A transfer of many operations that a caller makes: `Session.covered` at its start, and its size."""
@@ -77,6 +79,9 @@ class WorkerStateMachine(MemberStateMachine):
             if message.round not in self.snapshot_rounds:  # each server tells of it
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
             return []
+        if isinstance(message, WriteSnapshot):
+            self.on_other_stops(message)
+            return []
         if sender == SCHEDULER and isinstance(message, Progress):
             self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
@@ -110,6 +115,8 @@ class WorkerStateMachine(MemberStateMachine):
                 case Gone(role=Role.SERVER) as gone:
                     if self.session:
                         self.session.fail_server(gone.rank, _server_lost(gone))
+                case Gone(vacant=True):
+                    self.on_other_stops(None)
                 case Gone():
                     pass  # a lost worker: servers and scheduler end exactly the waits that need it
                 case KVStoreError() as error:

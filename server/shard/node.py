@@ -24,7 +24,7 @@ from kvstore.config import Config
 from kvstore.errors import ConfigError, KVStoreError, ServerError
 from kvstore.network import messages
 from kvstore.network.addresses import advertise, bind_endpoints, is_loopback, scheduler_endpoint, split_tcp
-from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot
+from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot, WriteSnapshot
 from kvstore.network.report import Report
 from kvstore.network.security import why_refused
 from kvstore.network.shared import SharedTransport
@@ -72,7 +72,7 @@ class ServerStateMachine(MemberStateMachine):
         """Messages of workers that learned of the start before this server, which needs the job's id to answer them."""
         self._compile = compile_kernels
         self._checkpoints = PartWriter(write, jobs_resumed(config.resume))
-        self._in_flight: list[tuple[str, SetCompression | TakeSnapshot, Future[None]]] = []
+        self._in_flight: list[tuple[str, SetCompression | TakeSnapshot | WriteSnapshot, Future[None]]] = []
         """Requests that are answered when what another thread does for them is done."""
         if config.resume:
             _, self._checkpoints.user_state = resumed(config.resume)
@@ -99,9 +99,11 @@ class ServerStateMachine(MemberStateMachine):
         if not self.member.joined:
             self._early.append((sender, message, frames))
             return []
+        passed_on: list[Action] = []
+        if isinstance(message, messages.AnnounceSnapshot | WriteSnapshot):
+            passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
         match message:
             case messages.AnnounceSnapshot():
-                passed_on = [Send(worker, message) for worker in self.shard.addresses.all() if worker != sender]
                 return [*passed_on, Send(sender, messages.Ack(sequences=[message.sequence]))]
             case messages.PutPiece() | messages.GetPiece() | messages.DropParcel():
                 return [self._mailbox.receive(sender, message, frames)]
@@ -110,10 +112,12 @@ class ServerStateMachine(MemberStateMachine):
                 work = self._compile(lambda: warm_up(policy))
             case TakeSnapshot():
                 work = self._take_checkpoint(message)
+            case WriteSnapshot():
+                work = self._checkpoints.write(message.round)
             case _:
                 return self.shard.receive(sender, message, frames, now)
         self._in_flight.append((sender, message, work))
-        return self._answer_done(now)
+        return passed_on + self._answer_done(now)
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """A worker's connection is down: it will ask again, or the scheduler will report that it is lost."""
@@ -159,6 +163,8 @@ class ServerStateMachine(MemberStateMachine):
                     self.shard.quorum.min_workers = start.min_workers
                     actions += self._catch_up(now)
                 case Gone() as gone:
+                    if gone.vacant:  # a worker that leaves an elastic job is out before it could ask
+                        self._checkpoints.write_reserve()
                     actions += self.shard.peer_gone(gone)
                 case KVStoreError() as error:
                     log.error("%s ends: %s", self.member.name, error)

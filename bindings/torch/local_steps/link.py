@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -19,6 +20,7 @@ from kvstore.bindings.torch.local_steps.requests import Requests
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.parameters import Parameters
 from kvstore.errors import ClosedError
+from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 
 
@@ -28,6 +30,8 @@ class _Outcome(msgspec.Struct):
     status: WorkerStatus = WorkerStatus()
     written: list[str] = []
     failure: Failure | None = None
+    saves_on_sigterm: bool = False
+    is_ending: bool = False
 
 
 class WorkerLink:
@@ -54,6 +58,8 @@ class WorkerLink:
         """None in a follower under DDP, which only has a copy of the leader's weights."""
         self._layout = layout
         self._parameters = parameters
+        self._sigterm: Watch | None = None
+        """In a follower: its leader may need one more step of the replica to save."""
         self._gathered: GatheredParameters | None = None
         if layout.gathers_shards:
             self._gathered = GatheredParameters(parameters, layout.replica, self.requests)
@@ -118,6 +124,8 @@ class WorkerLink:
             del self.edits  # it would keep the worker and its copy of the model alive
         self.worker = self.process_edits = self._gathered = None
         self.requests.clear()
+        if self._sigterm is not None:
+            self._sigterm.close()
         self.is_closed = True
 
     @contextmanager
@@ -148,15 +156,21 @@ class WorkerLink:
                 self.status = self.worker.status()
             own.status = self.status
             own.written = self.worker.take_written()
+            own.saves_on_sigterm = self.worker.kvstore.checkpoints.steps.enabled
         replica = self._layout.replica
         if replica.size == 1:
             return None
 
         if error is not None:
             own.failure = Failure.of(error)
+        own.is_ending = is_ending()
         outcomes = msgspec.convert(self.requests.exchange_outcomes(own), list[_Outcome])
         of_worker = outcomes[self._layout.worker_position]
         self.status = of_worker.status
+        if of_worker.saves_on_sigterm and self._layout.is_follower and self._sigterm is None:
+            self._sigterm = Watch(outlive_leader)
+        if any(outcome.is_ending for outcome in outcomes) and not is_ending():
+            signal.raise_signal(signal.SIGTERM)  # a replica cannot train without one of its processes
         if of_worker.written and self._layout.has_followers:
             tensors = self._parameters.frozen | self._parameters.tensors
             replica.broadcast(tensors[name] for name in of_worker.written if name in tensors)

@@ -20,6 +20,7 @@ from kvstore.distributed.checkpoint.periodic import PeriodicWriter
 from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.save import Saver
 from kvstore.distributed.checkpoint.steps import DistStepCheckpoints
+from kvstore.distributed.checkpoint.stop import StopCheckpoint
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.settings import JobSettings
@@ -32,6 +33,7 @@ from kvstore.errors import (
     PeerLostError,
 )
 from kvstore.runtime.state_machine import server_address
+from kvstore.runtime.termination import Watch
 from kvstore.shared_types import Key, Role
 from kvstore.values.dtypes import NDArray
 
@@ -74,7 +76,10 @@ class DistCheckpoints(Checkpoints):
         self._writer = PeriodicWriter(
             self._worker(), config, state_machine, self._own_files, self.round_offset, self.periodic and sync
         )
+        self.on_stop = StopCheckpoint(self._writer, calls, self._member)
+        self._watch: Watch | None = None
         if self._writer.enabled:
+            self._watch = Watch(self.on_stop.save)
             self.steps = DistStepCheckpoints(self._worker(), self._writer, lambda: self.user_state, locked)
 
     @property
@@ -116,6 +121,12 @@ class DistCheckpoints(Checkpoints):
             self.resumption.before_push(pushed)
         self._writer.before_push(pushed, dict(self.user_state))
 
+    def close(self) -> None:
+        """Call it before the worker leaves the job. It waits for a checkpoint that SIGTERM has asked for."""
+        if self._watch is not None:
+            self._watch.close()
+        self._writer.latest = None
+
     def skip_missed(self) -> None:
         self._writer.skip_missed()
 
@@ -132,6 +143,7 @@ class DistCheckpoints(Checkpoints):
     def load(self, path: str | os.PathLike[str], values: bool) -> Checkpoint:
         self._barrier()
         self.steps.discard()
+        self._writer.latest = None
         return Loader(self._worker(), path, values).load()
 
     def _worker(self) -> WorkerState:

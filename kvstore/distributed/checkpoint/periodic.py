@@ -7,7 +7,8 @@ The lowest live rank leads: it tells the servers to write. The others save their
 leader announces the checkpoint one round earlier. Servers forward the announcement ahead of that round's values, so
 every worker that has pulled them has it.
 
-`LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`).
+`LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`). It copies every round. A
+copy that is not due stays *in reserve*, in memory, and is written only if a worker is told to stop (`stop`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -39,9 +41,10 @@ from kvstore.distributed.operation import Request
 from kvstore.distributed.settings import to_all_servers
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.errors import ClosedError, ConfigError, KVStoreError
-from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot
+from kvstore.network.messages import AnnounceSnapshot, TakeSnapshot, WriteSnapshot
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import server_address
+from kvstore.runtime.termination import is_ending
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
 from kvstore.values.progress import UserState
@@ -65,6 +68,7 @@ class Copy:
         leads: whether this worker tells the servers to write.
         model: the replicated registered state, if it leads.
         own: its own registered state. None: it writes no file of its own.
+        in_reserve: no checkpoint is due.
     """
 
     number: int
@@ -72,10 +76,58 @@ class Copy:
     user_state: UserState
     model: dict[str, NDArray] = field(default_factory=dict)
     own: dict[str, NDArray] | None = field(default_factory=dict)
+    in_reserve: bool = False
+
+
+class Taken:
+    """This worker's files of the checkpoint of round `number`. They are in memory until any thread calls `start`."""
+
+    def __init__(self, number: int, write: Callable[[], None] | None) -> None:
+        """`write` is None if it has no files."""
+        self.number = number
+        self.is_being_written = False
+        self._write = write
+        self._guard = threading.Lock()
+        self._ended = threading.Event()
+        self._has_succeeded = write is None
+
+    def start(self) -> None:
+        """Write them in a thread that the program's end waits for. Only the first call counts."""
+        with self._guard:
+            write, self._write = self._write, None
+            if write is None:
+                return
+            self.is_being_written = True
+        try:
+            threading.Thread(target=self._run, args=(write,), daemon=False).start()
+        except RuntimeError:  # the interpreter is shutting down
+            self._run(write)
+
+    def join(self, timeout: float | None = None) -> bool:
+        """Wait if the files are being written, and return whether they are on disk."""
+        if self.is_being_written:
+            self._ended.wait(timeout)
+        return self._has_succeeded
+
+    def _run(self, write: Callable[[], None]) -> None:
+        try:
+            write()
+            self._has_succeeded = True
+        except KVStoreError as error:
+            _warn_of_failure(self.number, error)
+        finally:
+            self.is_being_written = False
+            self._ended.set()
 
 
 class PeriodicWriter:
-    """One worker's part in periodic checkpoints."""
+    """One worker's part in periodic checkpoints.
+
+    Attributes:
+        latest: the last checkpoint that this worker has copied, whether it is written or in reserve.
+        awaits_copy: `LocalSteps` has begun a round that will replace `latest`.
+        has_stopped: the training thread waits for the end of the process.
+    """
 
     def __init__(
         self,
@@ -110,7 +162,14 @@ class PeriodicWriter:
         """How much this worker itself had to write for the last checkpoint."""
         self._writes_own_file = False
         self._writing: Handle | None = None
-        self._writers: list[threading.Thread] = []
+        self._writers: list[Taken] = []
+        self.latest: Taken | None = None
+        self.awaits_copy = self.has_stopped = False
+        self.is_urgent = False
+        """Whether a worker that is told to stop waits for a checkpoint. Not under `LocalSteps`."""
+        self._wanted_rounds: deque[int] = deque(maxlen=4)
+        """Another worker may ask for a checkpoint before this one has copied it."""
+        state_machine.on_other_stops = self._on_other_stops
 
     def include(self, entry: Entry) -> None:
         """Note a new entry of the registry."""
@@ -136,12 +195,37 @@ class PeriodicWriter:
         number = ahead.rounds_in_all
         copy = self.copy_if_announced(ended, number, user_state)
         if copy is not None:
+            self.is_urgent = False
             self.write(copy)
+            self.stop_if_ending()
         elif self._rank == 0 and 1 in ended:
             # The optimizer has its state now. A trial run reports at once what cannot be serialized, and allocates the
             # memory for later copies during warm-up: fresh pages cost more than the copying does.
             _logging_failure(number, partial(self._worker.registry.states, replicated=True, periodic=True))
         self.announce_if_due(number + 1, self._round + 1, has_just_led=copy is not None and copy.leads)
+
+    def stop_if_ending(self) -> None:
+        """After a fatal SIGTERM, never return. Call it where a push would take the job beyond `latest`."""
+        if is_ending():
+            self.awaits_copy, self.has_stopped = False, True
+            threading.Event().wait()  # the thread that saves ends the process, in a bounded time
+
+    def join(self, timeout: float) -> None:
+        """Wait for all files that this worker is writing."""
+        deadline = time.monotonic() + timeout
+        for taken in self._writers:
+            taken.join(max(deadline - time.monotonic(), 0.0))
+
+    def _on_other_stops(self, request: WriteSnapshot | None) -> None:
+        """The store's background thread calls it."""
+        if request is not None and request.round is None:
+            self.is_urgent = self.follows_pushes
+            return
+        if request is not None and request.round is not None and request.round not in self._wanted_rounds:
+            self._wanted_rounds.append(request.round)
+        latest = self.latest
+        if latest is not None and (request is None or request.round == latest.number):
+            latest.start()
 
     def skip_missed(self) -> None:
         """After catching up, take no checkpoint that was announced for a round which this worker has missed."""
@@ -183,7 +267,7 @@ class PeriodicWriter:
 
     def _is_busy(self) -> bool:
         """Whether the previous checkpoint is still being written."""
-        self._writers = [writer for writer in self._writers if writer.is_alive()]
+        self._writers = [writer for writer in self._writers if writer.is_being_written]
         return bool(self._writers) or (self._writing is not None and not self._writing.done())
 
     def copy_if_announced(self, moments: Collection[int], number: int, user_state: UserState) -> Copy | None:
@@ -192,15 +276,27 @@ class PeriodicWriter:
         leads = any(moment in moments for moment in self._announced) and not busy
         self._announced = {moment for moment in self._announced if moment > max(moments)}
         # The leader does not know how far the others are with their files, so they may be one behind.
-        follows = any(moment in moments for moment in self._state_machine.snapshot_rounds) and len(self._writers) <= 1
+        may_follow = len(self._writers) <= 1 or self.is_urgent
+        follows = may_follow and any(moment in moments for moment in self._state_machine.snapshot_rounds)
         if not (leads or follows):
             return None
-        copy = Copy(number, leads, user_state)
-        if leads:
-            model = _logging_failure(number, partial(self._worker.registry.states, replicated=True, periodic=True))
+        return self._filled(Copy(number, leads, user_state))
+
+    def copy_for_reserve(self, number: int, user_state: UserState) -> Copy | None:
+        """Copy the state of a round that has no checkpoint due."""
+        member = self._state_machine.member
+        if not self.enabled or (member.holds_model and self._is_busy()):  # the model's memory is being written
+            return None
+        return self._filled(Copy(number, member.roster.is_leader(self._rank), user_state, in_reserve=True))
+
+    def _filled(self, copy: Copy) -> Copy | None:
+        if copy.leads:
+            serialize = partial(self._worker.registry.states, replicated=True, periodic=True)
+            model = _logging_failure(copy.number, serialize, quietly=copy.in_reserve)
             if model is None:
                 return None
-            copy.model = model
+            # The next copy may reuse that memory while this one is in reserve.
+            copy.model = {name: state.copy() for name, state in model.items()} if copy.in_reserve else model
         self.copy_own(copy)
         return copy
 
@@ -208,20 +304,20 @@ class PeriodicWriter:
         """Put the current state of this worker's own entries into `copy`: of all, or of those with these names."""
         if copy.own is not None:
             serialize = partial(self._worker.registry.states, replicated=False, periodic=True, names=names)
-            states = _logging_failure(copy.number, serialize)
+            states = _logging_failure(copy.number, serialize, quietly=copy.in_reserve)
             copy.own = None if states is None else copy.own | states
 
     def write(self, copy: Copy) -> None:
-        """Have the checkpoint written by the servers, and by a thread that the program's end waits for.
+        """Have the checkpoint written by the servers and by a thread, or have all of them keep it in reserve.
 
         This worker must not have pushed since it made the copy: that would change its residuals and the servers' state.
         """
-        _logging_failure(copy.number, partial(self._write, copy))
+        _logging_failure(copy.number, partial(self._write, copy), quietly=copy.in_reserve)
 
     def _write(self, copy: Copy) -> None:
         keys, number, model, user_state = self._worker.keys, copy.number, copy.model, copy.user_state
         if copy.leads:
-            self._tell_servers(number, [key for key in keys.values() if key.round], user_state, bool(model))
+            self._tell_servers(copy, [key for key in keys.values() if key.round])
         for key in keys.values():
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # as its next push does
@@ -241,14 +337,17 @@ class PeriodicWriter:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
 
-        if has_own_file or model:
-            self._writers.append(threading.Thread(target=_logging_failure, args=(number, write), daemon=False))
-            self._writers[-1].start()
+        self.latest = taken = Taken(number, write if has_own_file or model else None)
+        if not copy.in_reserve or number in self._wanted_rounds:
+            taken.start()
+        self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
 
-    def _tell_servers(self, number: int, pushed: list[DistKey], user_state: UserState, with_model: bool) -> None:
+    def _tell_servers(self, copy: Copy, pushed: list[DistKey]) -> None:
+        number, in_reserve = copy.number, copy.in_reserve
+
         def failed(error: KVStoreError) -> None:
             self.enabled = self.enabled and not isinstance(error, ConfigError)  # the next one would fail too
-            if not isinstance(error, ClosedError):
+            if not (in_reserve or isinstance(error, ClosedError)):
                 log.warning("skipping the checkpoint of round %d: %s", number, error)
 
         requests = []
@@ -256,15 +355,18 @@ class PeriodicWriter:
             there = [key for key in pushed if server in key.servers]
             message = TakeSnapshot(
                 sequence=0, rank=self._rank, round=number, keys=[key.key for key in there],
-                rounds=[key.round for key in there], user_state=user_state, with_model=with_model,
+                rounds=[key.round for key in there], user_state=copy.user_state, with_model=bool(copy.model),
+                in_reserve=in_reserve,
             )  # fmt: skip
             requests.append(Request(server_address(server), message))
-        self._writing = self._calls.start(
-            f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT
-        )
+        handle = self._calls.start(f"checkpoint of round {number}", requests, failed=failed, longer=WRITE_TIMEOUT)
+        if not in_reserve:
+            self._writing = handle
 
     def _is_time(self, rounds: int, now: float, busy: bool) -> bool:
         """Whether a checkpoint should follow so many rounds. `busy`: the previous one is being written."""
+        if self.is_urgent and not (busy or self._announced):
+            return True
         if self._every:
             return rounds // self._every > self._last_round // self._every
         seconds = now - self._last_time
@@ -275,10 +377,18 @@ class PeriodicWriter:
         return seconds >= max(sum(key.nbytes for key in self._worker.keys.values()), self._copied_bytes) / 1e6
 
 
-def _logging_failure(number: int, action: Callable[[], T]) -> T | None:
-    """Call `action`, and only log its error: a failed checkpoint must not stop the training."""
+def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False) -> T | None:
+    """Call `action`, and only log its error: a failed checkpoint must not stop the training.
+
+    `quietly` is for a copy in reserve: the next checkpoint that is due reports the same error.
+    """
     try:
         return action()
     except KVStoreError as error:
-        log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)
+        if not quietly:
+            _warn_of_failure(number, error)
         return None
+
+
+def _warn_of_failure(number: int, error: KVStoreError) -> None:
+    log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

@@ -39,17 +39,19 @@ class DistStepCheckpoints(StepCheckpoints):
         self._at_exit: AtExit | None = None
 
     def take_over(self) -> None:
-        self._writer.follows_pushes = False
+        self._writer.follows_pushes, self._writer.latest = False, None
         self.discard()
         self.note_finished(False)
 
     def release(self) -> None:
-        self._writer.follows_pushes = True
+        self._writer.follows_pushes, self._writer.latest = True, None
         self.discard()
 
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
         if not (keys and self._writer.enabled):
             return
+        self._writer.awaits_copy = True
+        self._writer.stop_if_ending()
         with self._locked():
             current = self._round()
             following = max(self._worker.keys[key].rounds_in_all for key in keys) + 1
@@ -61,7 +63,12 @@ class DistStepCheckpoints(StepCheckpoints):
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
         with self._locked():
-            self._copy = self._writer.copy_if_announced([step], self._round(), dict(self._user_state()))
+            writer, number, user_state = self._writer, self._round(), dict(self._user_state())
+            self._copy = writer.copy_if_announced([step], number, user_state)
+            # A round names a checkpoint's files, so it must not have a second one.
+            if self._copy is None and (writer.latest is None or writer.latest.number != number):
+                self._copy = writer.copy_for_reserve(number, user_state)
+            writer.awaits_copy = self._copy is not None
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
 
@@ -82,14 +89,18 @@ class DistStepCheckpoints(StepCheckpoints):
         if copy is not None:
             with self._locked():
                 self._writer.write(copy)
+            self._writer.awaits_copy = False
 
     def discard(self, own_only: bool = False) -> None:
         if not own_only:
             self._copy, self._last_round = None, -1
+            self._writer.awaits_copy = False
         elif self._copy is not None:
             self._copy.own = None
 
     def note_finished(self, finished: bool) -> None:
+        if finished:
+            self._writer.awaits_copy = False  # no step follows that would complete the copy
         if self._at_exit is not None:
             self._at_exit.cancel()
         self._at_exit = AtExit(partial(_remove_unless_failed, self._writer.own_files.local_disk)) if finished else None

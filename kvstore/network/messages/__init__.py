@@ -32,6 +32,7 @@ from kvstore.network.messages.data import (
     TakeSnapshot,
     ValueEntry,
     Values,
+    WriteSnapshot,
     WriteState,
 )
 from kvstore.network.messages.gossip import GossipMessage
@@ -61,17 +62,17 @@ __all__ = [
     "ProcessStatus", "Progress", "Pull", "Push", "PushEntry", "PutPiece", "ReadState", "Register", "Replacement",
     "Roster",
     "SetCompression", "SetLearningRate", "SetOptimizer", "Start", "State", "Status", "TakeSnapshot", "ValueEntry",
-    "Values", "Waiting", "WriteState",
+    "Values", "Waiting", "WriteSnapshot", "WriteState",
 ]  # fmt: skip
 
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 
 Message: TypeAlias = (
     Register | Waiting | Start | Beat | Roster | Probe | Leave | Exited | JoinHeartbeat | JoinAssignment | Progress
     | Barrier | AllGather | AllGathered | PutPiece | GetPiece | Piece | DropParcel
     | Push | Pull | Values | Assign | Supply | Declare | Declared | AnnouncePosition
     | SetOptimizer | SetLearningRate | SetCompression | ReadState | WriteState | AnnounceSnapshot | TakeSnapshot | State
-    | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
+    | WriteSnapshot | ReadRows | WriteRows | Ack | Again | Failed | AskStatus | Status | GossipMessage
 )  # fmt: skip
 
 WITHOUT_JOB: tuple[type, ...] = (Register, AskStatus, Status, Failed, Waiting, Start)

@@ -241,6 +241,7 @@ class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"
 
     `keys`: those of which it holds chunks; `rounds`: how often this worker has pushed each of them.
     `with_model`: this worker writes one more part.
+    `in_reserve`: the server answers at once, and keeps the part in memory until `WriteSnapshot` or the next one.
     """
 
     round: Count
@@ -248,6 +249,16 @@ class TakeSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="take_snapshot"
     rounds: list[Count]
     user_state: dict[str, int | float | str]
     with_model: bool = False
+    in_reserve: bool = False
+
+
+class WriteSnapshot(WorkerRequest, frozen=True, kw_only=True, tag="write_snapshot"):
+    """This worker is told to stop, and wants the snapshot of `round` on disk; with None, one as soon as possible.
+
+    A server passes this on to the other workers. It answers by Ack, if it has taken that snapshot once it is written.
+    """
+
+    round: Count | None
 
 
 class State(Tagged, frozen=True, kw_only=True, tag="state"):

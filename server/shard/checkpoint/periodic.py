@@ -5,10 +5,13 @@ worker's next push, without which no later round can complete, so no chunk is be
 reached it are taken at once, the others when it is applied. Dense values are never changed in place, so a reference
 is enough; the optimizer's arrays are, so they are copied. A row-sparse key is frozen, which copies only the rows that
 change while the file is written.
+
+A part *in reserve* stays in memory until the next one replaces it. It is written only if a worker is told to stop.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -37,11 +40,13 @@ class _Part:
     With `sums` the values are sums of gradients, which nobody needs again; only what pulls have left out is kept.
     """
 
-    asked: tuple[object, ...]
+    request: TakeSnapshot
     write: Callable[[list[HeldChunk]], None]
     missing: int
     sums: bool
     own_optimizers: dict[Key, dict[str, Any]]
+    is_wanted: bool = False
+    """Whether it is written as soon as no chunk is missing."""
     chunks: list[HeldChunk] = field(default_factory=list)
     written: Future[None] = field(default_factory=Future)
 
@@ -56,16 +61,51 @@ class PartWriter:
         self._submit = submit
         self._earlier_jobs = earlier_jobs
         self._part: _Part | None = None
+        self._wanted_rounds: deque[int] = deque(maxlen=4)
+        """One worker may ask for a checkpoint before the leader has had it taken."""
 
     def take(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> Future[None]:
         """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
 
+        For a part in reserve, it is complete at once.
+
         Raises:
             ConfigError: there is nothing to save. ProtocolError: it comes too late.
         """
-        asked = message.round, message.keys, message.rounds
-        if self._part is not None and self._part.asked == asked:
-            return self._part.written
+        if self._part is None or _moment(self._part.request) != _moment(message):
+            self._begin(message, shard, checkpoint, server)
+        if message.round in self._wanted_rounds or not message.in_reserve:
+            return self._write_part()
+        return _done()
+
+    def write(self, number: int | None) -> Future[None]:
+        """Write the part of this round, now or when it is taken. In the first case the future waits for the file."""
+        if number is None:
+            return _done()
+        if self._part is not None and self._part.request.round == number:
+            return self._write_part()
+        self._wanted_rounds.append(number)
+        return _done()
+
+    def write_reserve(self) -> None:
+        """Write the part that is in reserve, if there is one."""
+        if self._part is not None:
+            self._write_part()
+
+    def _write_part(self) -> Future[None]:
+        part = self._part
+        assert part is not None
+        if not part.is_wanted:
+            part.is_wanted = True
+            self.user_state = part.request.user_state
+            self._submit_if_ready(part)
+        return part.written
+
+    def _submit_if_ready(self, part: _Part) -> None:
+        if part.is_wanted and not part.missing:
+            self._submit(partial(_write, part))
+
+    def _begin(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> None:
         own = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
         if shard.optimizer is None and not shard.has_own_optimizers and not message.with_model:
             raise ConfigError(
@@ -87,7 +127,6 @@ class PartWriter:
         if self._part is not None and self._part.missing:
             text = f"the checkpoint of round {message.round} was requested before this one was written"
             self._part.written.set_exception(KVStoreError(text))
-        self.user_state = message.user_state
         optimizer: dict[str, Any] = msgspec.json.decode(shard.optimizer or "{}")
         write = partial(
             write_part,
@@ -97,13 +136,10 @@ class PartWriter:
             user_state=message.user_state,
             earlier_jobs=self._earlier_jobs,
         )
-        part = self._part = _Part(asked, write, len(wanted), sums=not optimizer, own_optimizers=own)
+        part = self._part = _Part(message, write, len(wanted), sums=not optimizer, own_optimizers=own)
         for stored, chunk, number in wanted:
             chunk.after_round = partial(self._take_chunk, part, stored, chunk, number)
             chunk.after_round()
-        if not wanted:
-            self._submit(partial(_write, part))
-        return part.written
 
     def _take_chunk(self, part: _Part, stored: StoredKey, chunk: StoredChunk, number: int) -> None:
         """Take the chunk if it is at its round."""
@@ -119,8 +155,15 @@ class PartWriter:
             table = SavedTable(own, own["name"] if own else None, chunk.table.parts)
             part.chunks.append(HeldChunk(chunk.key, stored.shape, chunk.index, chunk.step, chunk.table.frozen(), table))
         part.missing -= 1
-        if not part.missing:
-            self._submit(partial(_write, part))
+        self._submit_if_ready(part)
+
+
+def _moment(message: TakeSnapshot) -> tuple[object, ...]:
+    return message.round, message.keys, message.rounds
+
+
+def _done() -> Future[None]:
+    return at_once(lambda: None)
 
 
 def _held(stored: StoredKey, chunk: StoredChunk, sums: bool) -> HeldChunk:

@@ -1,0 +1,88 @@
+"""The checkpoint that a worker has written when it gets SIGTERM.
+
+Under `LocalSteps`, workers and servers keep a copy of the last completed round, whether or not it is due on disk. Writing
+that needs neither the rest of the round nor the training thread, and all workers resume at the same step. A worker that
+has pushed the next round writes that one too, if it completes in time. One that has not does not push it any more, so
+the job has no later round than the one that all have written.
+
+A store that pushes in every step cannot afford such copies. It asks for a checkpoint, which follows the next step.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+
+from kvstore.checkpoint.format import in_a_hurry
+from kvstore.distributed.calls import Calls
+from kvstore.distributed.checkpoint.periodic import PeriodicWriter, Taken
+from kvstore.distributed.settings import to_all_servers
+from kvstore.errors import KVStoreError
+from kvstore.network.messages import WriteSnapshot
+from kvstore.runtime.handle import Handle
+from kvstore.runtime.member import Member, MemberState
+from kvstore.runtime.termination import PATIENCE, POLL, Stop
+
+log = logging.getLogger("kvstore")
+
+
+class StopCheckpoint:
+    """`save` runs beside the training thread, and takes none of the store's locks: that thread may hold them for good."""
+
+    def __init__(self, writer: PeriodicWriter, calls: Calls, member: Member) -> None:
+        self._writer, self._calls, self._member = writer, calls, member
+
+    def save(self, stop: Stop) -> None:
+        writer = self._writer
+        in_a_hurry.set()
+        deadline = time.monotonic() + PATIENCE
+
+        def wait_while(condition: Callable[[], bool]) -> None:
+            while condition() and time.monotonic() < deadline:
+                if stop.has_program_ended or self._member.state is not MemberState.ACTIVE:
+                    return
+                time.sleep(POLL)
+
+        first = writer.latest
+        first_request = None if first is None else self._write(first)
+        if not writer.follows_pushes:
+            wait_while(lambda: writer.awaits_copy)
+        elif writer.enabled and self._member.trains and not writer.has_stopped:
+            writer.is_urgent = True
+            self._ask(None)
+            wait_while(lambda: writer.latest is first)
+
+        last = writer.latest
+        if last is not None:
+            request = first_request if last is first else self._write(last)
+            assert request is not None
+            self._report(last, request)
+        writer.join(self._member.config.timeout)
+        if not stop.is_fatal:
+            in_a_hurry.clear()  # the program may train on
+
+    def _write(self, taken: Taken) -> Handle:
+        taken.start()
+        return self._ask(taken.number)
+
+    def _ask(self, number: int | None) -> Handle:
+        message = WriteSnapshot(sequence=0, rank=self._member.rank or 0, round=number)
+        return self._calls.start("the checkpoint on SIGTERM", to_all_servers(len(self._member.servers), message))
+
+    def _report(self, taken: Taken, request: Handle) -> None:
+        """Wait for the servers' files and this worker's."""
+        name, timeout = self._member.name, self._member.config.timeout
+        problem = ""
+        try:
+            request.wait(timeout)
+        except KVStoreError as error:
+            # The servers do not answer a worker that has left an elastic job. They write when they learn of that.
+            if self._member.state is MemberState.ACTIVE:
+                problem = str(error)
+        if not taken.join(timeout):
+            problem = "its own file is not written"
+        if problem:
+            log.warning("%s got SIGTERM, but the checkpoint of round %d is incomplete: %s", name, taken.number, problem)
+        else:
+            log.warning("%s got SIGTERM, and has written its part of the checkpoint of round %d", name, taken.number)
