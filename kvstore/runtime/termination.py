@@ -1,7 +1,7 @@
 """Puts off a worker's death by SIGTERM until it has saved its work.
 
-Python runs a handler only in the main thread, which may hang in a collective of a peer that has died. So a thread learns
-of the signal through a pipe, calls the functions that were given to `watch`, and then ends the process by SIGTERM.
+Python runs a handler only in the main thread, which may hang in a collective of a peer that has died. So a thread
+learns of the signal through a pipe, calls the functions that were given to `watch`, and then ends the process by SIGTERM.
 
 A program with a handler of its own, or of its framework, decides by itself when it ends. The functions are called all
 the same, and its exit waits for them.
@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
+from kvstore.runtime.data_loaders import outlive_parent_if_loader
 from kvstore.runtime.thread import AtExit
 
 log = logging.getLogger("kvstore")
@@ -71,7 +72,7 @@ class _Watcher:
 
     def uninstall(self) -> None:
         """Put back what `install` has replaced, and let the thread end."""
-        if self._is_installed():
+        if self.is_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         other = signal.set_wakeup_fd(-1)
         if other != self._writer:
@@ -86,15 +87,15 @@ class _Watcher:
             self._idle.wait_for(lambda: not (self._is_saving or self.stop.is_fatal))
             self.stop.has_program_ended = False
 
-    def _is_installed(self) -> bool:
+    def is_installed(self) -> bool:
         return signal.getsignal(signal.SIGTERM) == self._handle
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self._is_closed and self._is_installed():  # the program has put back a handler that it had replaced
+        if self._is_closed and self.is_installed():  # the program has put back a handler that it had replaced
             _die()
         if self._is_closed or self.stop.is_fatal:
             return
-        if self._is_installed():  # and not only called by the program's handler
+        if self.is_installed():  # and not only called by the program's handler
             self.stop.is_fatal = True
             # Peers and child processes die of the same signal. The errors that this causes are not the program's.
             sys.excepthook = lambda *_: self.wait_until_saved()
@@ -108,9 +109,9 @@ class _Watcher:
         is_unhandled = False
         while not self._is_closed:
             # A program's handler may put ours back before this thread wakes, so look before the signal too.
-            was_installed = self._is_installed()
+            was_installed = self.is_installed()
             if self._has_signal_come():
-                is_unhandled = was_installed and self._is_installed()
+                is_unhandled = was_installed and self.is_installed()
                 if time.monotonic() >= has_saved_at + PATIENCE:
                     self._save()
                     has_saved_at = time.monotonic()
@@ -193,6 +194,8 @@ def _forget_in_child() -> None:
     global _watcher
     watcher, _watcher = _watcher, None
     if watcher is not None:
+        if watcher.is_installed():
+            outlive_parent_if_loader(PATIENCE)
         watcher.uninstall()
 
 

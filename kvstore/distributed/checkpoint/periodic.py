@@ -7,8 +7,8 @@ The lowest live rank leads: it tells the servers to write. The others save their
 leader announces the checkpoint one round earlier. Servers forward the announcement ahead of that round's values, so
 every worker that has pulled them has it.
 
-`LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`). It copies every round. A
-copy that is not due stays *in reserve*, in memory, and is written only if a worker is told to stop (`stop`).
+`LocalSteps` pushes its fragments in different steps, so it chooses the moment itself (`steps`). It copies every round.
+A copy that is not due stays *in reserve*, in memory, and is written only if a worker is told to stop (`stop`).
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from kvstore.checkpoint.periodic import (
 from kvstore.checkpoint.registry import Entry
 from kvstore.config import Config
 from kvstore.distributed.checkpoint.own_files import OwnFiles
+from kvstore.distributed.checkpoint.taken import Taken, warn_of_failure
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import Request
@@ -77,47 +78,6 @@ class Copy:
     model: dict[str, NDArray] = field(default_factory=dict)
     own: dict[str, NDArray] | None = field(default_factory=dict)
     in_reserve: bool = False
-
-
-class Taken:
-    """This worker's files of the checkpoint of round `number`. They are in memory until any thread calls `start`."""
-
-    def __init__(self, number: int, write: Callable[[], None] | None) -> None:
-        """`write` is None if it has no files."""
-        self.number = number
-        self.is_being_written = False
-        self._write = write
-        self._guard = threading.Lock()
-        self._ended = threading.Event()
-        self._has_succeeded = write is None
-
-    def start(self) -> None:
-        """Write them in a thread that the program's end waits for. Only the first call counts."""
-        with self._guard:
-            write, self._write = self._write, None
-            if write is None:
-                return
-            self.is_being_written = True
-        try:
-            threading.Thread(target=self._run, args=(write,), daemon=False).start()
-        except RuntimeError:  # the interpreter is shutting down
-            self._run(write)
-
-    def join(self, timeout: float | None = None) -> bool:
-        """Wait if the files are being written, and return whether they are on disk."""
-        if self.is_being_written:
-            self._ended.wait(timeout)
-        return self._has_succeeded
-
-    def _run(self, write: Callable[[], None]) -> None:
-        try:
-            write()
-            self._has_succeeded = True
-        except KVStoreError as error:
-            _warn_of_failure(self.number, error)
-        finally:
-            self.is_being_written = False
-            self._ended.set()
 
 
 class PeriodicWriter:
@@ -386,9 +346,5 @@ def _logging_failure(number: int, action: Callable[[], T], quietly: bool = False
         return action()
     except KVStoreError as error:
         if not quietly:
-            _warn_of_failure(number, error)
+            warn_of_failure(number, error)
         return None
-
-
-def _warn_of_failure(number: int, error: KVStoreError) -> None:
-    log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

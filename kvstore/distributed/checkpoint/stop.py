@@ -1,9 +1,9 @@
 """The checkpoint that a worker has written when it gets SIGTERM.
 
-Under `LocalSteps`, workers and servers keep a copy of the last completed round, whether or not it is due on disk. Writing
-that needs neither the rest of the round nor the training thread, and all workers resume at the same step. A worker that
-has pushed the next round writes that one too, if it completes in time. One that has not does not push it any more, so
-the job has no later round than the one that all have written.
+Under `LocalSteps`, workers and servers keep a copy of the last completed round, whether or not it is due on disk.
+Writing that needs neither the rest of the round nor the training thread, and all workers resume at the same step. A
+worker that has pushed the next round writes that one too, if it completes in time. One that has not does not push it
+any more, so the job has no later round than the one that all have written.
 
 A store that pushes in every step cannot afford such copies. It asks for a checkpoint, which follows the next step.
 """
@@ -16,7 +16,8 @@ from collections.abc import Callable
 
 from kvstore.checkpoint.format import in_a_hurry
 from kvstore.distributed.calls import Calls
-from kvstore.distributed.checkpoint.periodic import PeriodicWriter, Taken
+from kvstore.distributed.checkpoint.periodic import PeriodicWriter
+from kvstore.distributed.checkpoint.taken import Taken
 from kvstore.distributed.settings import to_all_servers
 from kvstore.errors import KVStoreError
 from kvstore.network.messages import WriteSnapshot
@@ -28,7 +29,7 @@ log = logging.getLogger("kvstore")
 
 
 class StopCheckpoint:
-    """`save` runs beside the training thread, and takes none of the store's locks: that thread may hold them for good."""
+    """`save` runs beside the training thread, and takes no lock of the store: that thread may hold it for good."""
 
     def __init__(self, writer: PeriodicWriter, calls: Calls, member: Member) -> None:
         self._writer, self._calls, self._member = writer, calls, member

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.checkpoint.format import SavedTable
+from kvstore.checkpoint.format import SavedTable, in_a_hurry
 from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, write_part
 from kvstore.errors import ConfigError, KVStoreError, ProtocolError
 from kvstore.network.messages import TakeSnapshot
@@ -63,6 +63,7 @@ class PartWriter:
         self._part: _Part | None = None
         self._wanted_rounds: deque[int] = deque(maxlen=4)
         """One worker may ask for a checkpoint before the leader has had it taken."""
+        self._has_ended_pauses = False
 
     def take(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> Future[None]:
         """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
@@ -74,17 +75,26 @@ class PartWriter:
         """
         if self._part is None or _moment(self._part.request) != _moment(message):
             self._begin(message, shard, checkpoint, server)
-        if message.round in self._wanted_rounds or not message.in_reserve:
+        if message.round in self._wanted_rounds:
             return self._write_part()
-        return _done()
+        if message.in_reserve:
+            return _done()
+        if self._has_ended_pauses:  # the job has gone on without the worker that was told to stop
+            self._has_ended_pauses = False
+            in_a_hurry.clear()
+        return self._write_part()
 
     def write(self, number: int | None) -> Future[None]:
         """Write the part of this round, now or when it is taken. In the first case the future waits for the file."""
+        if not in_a_hurry.is_set():  # a launcher passes SIGTERM on only to the workers
+            self._has_ended_pauses = True
+            in_a_hurry.set()
         if number is None:
             return _done()
+        if number not in self._wanted_rounds:
+            self._wanted_rounds.append(number)
         if self._part is not None and self._part.request.round == number:
             return self._write_part()
-        self._wanted_rounds.append(number)
         return _done()
 
     def write_reserve(self) -> None:

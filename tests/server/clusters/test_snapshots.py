@@ -149,10 +149,7 @@ def test_by_default_a_smaller_model_gets_snapshots_more_often(
     calls: Any = Calls(worker)
     snapshots = writer_of(cluster, worker, calls, registry := Registry())
     monkeypatch.setattr(type(key), "nbytes", megabytes * 1e6)
-    finished = SimpleNamespace(start=lambda: None, is_alive=lambda: False)
-    monkeypatch.setattr(
-        "kvstore.distributed.checkpoint.periodic.threading", SimpleNamespace(Thread=lambda **_: finished)
-    )
+    monkeypatch.setattr("kvstore.distributed.checkpoint.taken.Taken.start", lambda self: None)
     entry = Entry("average", False, bytes, serialize_periodic=lambda: np.zeros(copied * 10**6, np.uint8))
     registry.add("average", entry)
     for second in range(61):  # a round takes one

@@ -1,0 +1,56 @@
+"""`Taken`: one worker's files of a periodic checkpoint, from their copy in memory until they are on disk."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+
+from kvstore.errors import KVStoreError
+
+log = logging.getLogger("kvstore")
+
+
+class Taken:
+    """This worker's files of the checkpoint of round `number`. They are in memory until any thread calls `start`."""
+
+    def __init__(self, number: int, write: Callable[[], None] | None) -> None:
+        """`write` is None if it has no files."""
+        self.number = number
+        self.is_being_written = False
+        self._write = write
+        self._guard = threading.Lock()
+        self._ended = threading.Event()
+        self._has_succeeded = write is None
+
+    def start(self) -> None:
+        """Write them in a thread that the program's end waits for. Only the first call counts."""
+        with self._guard:
+            write, self._write = self._write, None
+            if write is None:
+                return
+            self.is_being_written = True
+        try:
+            threading.Thread(target=self._run, args=(write,), daemon=False).start()
+        except RuntimeError:  # the interpreter is shutting down
+            self._run(write)
+
+    def join(self, timeout: float | None = None) -> bool:
+        """Wait if the files are being written, and return whether they are on disk."""
+        if self.is_being_written:
+            self._ended.wait(timeout)
+        return self._has_succeeded
+
+    def _run(self, write: Callable[[], None]) -> None:
+        try:
+            write()
+            self._has_succeeded = True
+        except KVStoreError as error:
+            warn_of_failure(self.number, error)
+        finally:
+            self.is_being_written = False
+            self._ended.set()
+
+
+def warn_of_failure(number: int, error: KVStoreError) -> None:
+    log.warning("the checkpoint of round %d is incomplete, or is skipped: %s", number, error)

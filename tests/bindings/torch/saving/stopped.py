@@ -1,0 +1,72 @@
+"""A training without a handler for SIGTERM: `stopped.py KIND STEP`. At that step it waits for the test's signal.
+
+Each process prints its id and those of its children there, and a digest of its model at the end.
+"""
+
+import hashlib
+import multiprocessing
+import os
+import sys
+import time
+from itertools import count
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader
+
+import kvstore
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
+from kvstore.runtime.termination import is_ending
+
+STEPS, EVERY = 24, 5
+
+
+def say(*words):
+    os.write(1, (" ".join(map(str, words)) + "\n").encode())
+
+
+def wait_for_signal(step):
+    if step == int(sys.argv[2]):
+        say("waits:", os.getpid(), *(child.pid for child in multiprocessing.active_children()))
+        while not is_ending():
+            time.sleep(0.01)
+
+
+def batch(step, rank):
+    return torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * step + rank))
+
+
+def in_every_step(model):
+    kv = kvstore.create("dist_sync")
+    inner = torch.optim.Adam(model.parameters(), lr=0.01)
+    optimizer = DistributedOptimizer(inner, model, kvstore=kv, compression_params={"type": "topk"})
+    say("begins at", kv.round)
+    data = [batch(step, kv.rank) for step in range(kv.round, STEPS)]
+    for step, inputs in zip(count(kv.round), DataLoader(data, None, num_workers=1, prefetch_factor=1), strict=False):
+        optimizer.zero_grad()
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        wait_for_signal(step + 1)
+
+
+def in_replicas(model):
+    dist.init_process_group("gloo")
+    wrapped = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    local = LocalSteps(wrapped, optimizer=optimizer, sync_every=EVERY, compression_params=None)
+    local.register_state(optimizer)
+    say("begins at", local.steps)
+    while local.steps < STEPS:
+        optimizer.zero_grad()
+        wrapped(batch(local.steps, 2 * local.replica + dist.get_rank())).square().mean().backward()
+        optimizer.step()
+        local.step()
+        wait_for_signal(local.steps)
+    local.finish()
+
+
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    net = torch.nn.Linear(16, 16)
+    {"every-step": in_every_step, "replicas": in_replicas}[sys.argv[1]](net)
+    say("ends with", hashlib.sha256(net.weight.detach().numpy().tobytes()).hexdigest())

@@ -1,0 +1,114 @@
+"""A worker that gets SIGTERM has a checkpoint written, although none is due."""
+
+import os
+import re
+import signal
+import threading
+from pathlib import Path
+
+import pytest
+
+from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.runtime.termination import Stop
+from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, assert_counted_once, name
+from tests.kvstore.conftest import wait_for_snapshot
+from tests.server.command.remote import GRADKV, Commands
+
+NEVER = 1000
+SCRIPT = str(Path(__file__).with_name("stopped.py"))
+
+
+def save(store, has_program_ended=True):
+    """Do what the signal's thread does."""
+    stop = Stop()
+    stop.has_program_ended = has_program_ended
+    store.checkpoints.on_stop.save(stop)
+
+
+def assert_resumes_at(make_job, folder, step, **settings):
+    def resumed(store):
+        script = Script(store, **settings)
+        return [script.local.steps, store.user_state["count"], *script.positions()], script.train(30).counted()
+
+    for positions, counted in make_job(2, 1, resume=resume_text(latest_whole(folder))).parallel(resumed):
+        assert positions == [step] * 6
+        assert_counted_once(counted, 60)
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES, ids=name)
+def test_the_last_round_is_written_without_another_step(make_job, tmp_path, schedule):
+    settings = {"scheduler_last": True, **schedule}
+    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    scripts = job.parallel(lambda store: Script(store, **settings).train(3 * EVERY - 1))
+    assert not list(tmp_path.iterdir())
+    job.parallel(save)
+    # With the longest delay, the result of step 12 is applied in step 17, and `fragments` waits for it before that.
+    assert_resumes_at(make_job, tmp_path, 2 * EVERY, **settings)
+    assert [script.local.steps for script in scripts] == [17, 17]
+
+
+def test_a_round_that_only_one_worker_has_pushed_is_left_out(make_job, tmp_path):
+    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    ahead, behind = job.parallel(lambda store: Script(store, delay=2).train(3 * EVERY - 1))
+    ahead.step()
+    job.parallel(save)
+    assert (ahead.store.round, behind.store.round) == (3, 2)
+    assert_resumes_at(make_job, tmp_path, 2 * EVERY, delay=2)
+
+
+def test_a_round_in_flight_is_written_too_if_it_completes(make_job, tmp_path):
+    job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    scripts = job.parallel(lambda store: Script(store, delay=2).train(3 * EVERY))
+    savers = [threading.Thread(target=save, args=(store, False)) for store in job.stores]
+    for saver in savers:
+        saver.start()
+    job.parallel(lambda store: scripts[store.rank].train(3 * EVERY + 3))
+    for saver in savers:
+        saver.join()
+    assert_resumes_at(make_job, tmp_path, 3 * EVERY, delay=2)
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_one_worker_has_the_others_write_their_files(make_job, tmp_path, rank):
+    job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    scripts = job.parallel(lambda store: Script(store).train(2 * EVERY))
+    scripts[rank].step()  # only this one has completed its copy of the round
+    save(job.stores[rank])
+    job.stores[1 - rank].pull("0")  # the server has passed the request on before it answers this
+    scripts[1 - rank].step()
+    job.parallel(wait_for_snapshot)
+    job.parallel(lambda store: scripts[store.rank].train(4 * EVERY + 1))
+    assert {file.name.split(".")[0] for file in tmp_path.iterdir()} == {"round-2"}
+    assert_resumes_at(make_job, tmp_path, 2 * EVERY)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("kind", "processes", "waits_at", "resumes_at"),
+    [("every-step", 2, 7, 8), ("replicas", 4, 10, 10)],
+    ids=["with the workers of a DataLoader", "with followers, right after a round"],
+)
+def test_a_resumed_job_ends_as_an_undisturbed_one(preloaded, tmp_path, kind, processes, waits_at, resumes_at):
+    command = [*preloaded, SCRIPT, kind]
+    if kind == "replicas":
+        torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --no-python --nproc-per-node 2"
+        command = [*preloaded, *torchrun.split(), *command]
+
+    def launch(folder, step):
+        options = f"-n 2 --dashboard off --checkpoint-dir {tmp_path / folder} --checkpoint-every {NEVER}"
+        words = [*GRADKV, "launch", *options.split(), "--", *command, str(step)]
+        return commands.start(*words, KVSTORE_KERNELS="numpy", GLOO_SOCKET_IFNAME="lo")
+
+    with Commands() as commands:
+        undisturbed = set(re.findall(r"ends with (\w+)", launch("undisturbed", -1).finish()))
+        stopped = launch("stopped", waits_at)
+        pids = [int(pid) for _ in range(processes) for pid in stopped.expect(r"waits: ([\d ]+)")[1].split()]
+        for pid in pids:
+            os.kill(pid, signal.SIGTERM)
+        for _ in range(2):
+            stopped.expect(r"worker \d got SIGTERM, and has written its part of the checkpoint")
+        stopped.process.communicate()
+        resumed = launch("stopped", -1).finish()
+    assert len(pids) == 4
+    assert re.findall(r"begins at (\d+)", resumed) == [str(resumes_at)] * processes
+    assert len(undisturbed) == 1 and set(re.findall(r"ends with (\w+)", resumed)) == undisturbed
