@@ -6,7 +6,9 @@ A checkpoint holds the state of one step: that in which the round of the first f
     announce      before the round begins
     copy          at the end of that step
     amend         when the piggybacks have read the result; without a delay, that is before `copy`
-    write         in the next step after both, and before any other round begins
+    has_result    at the end of the step in which both are done
+    settle        if no registered state can still change, so that SIGTERM need not wait for another step
+    write         in the next step, and before any other round begins
 
 The servers need no copy, since no round begins between `copy` and `write`.
 
@@ -53,6 +55,12 @@ class StepCheckpoints:
 
     def amend(self, user_state: UserState) -> None:
         """Set these entries of the copy's user state."""
+
+    def has_result(self) -> None:
+        """Note that only `copy_again` may still change the copy. Without registered state, this calls `settle`."""
+
+    def settle(self) -> None:
+        """Make the copy the one that SIGTERM writes. It does nothing before `has_result`."""
 
     def write(self) -> None:
         """Start to write the copy, if there is one."""

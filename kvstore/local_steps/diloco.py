@@ -257,6 +257,8 @@ class LocalSteps:
                 arrays = self._end_rounds(ending, arrays, weights)
             if first in starting and self._periodic.checkpoints.enabled and not self._catch_up.is_behind:
                 self._periodic.copy(steps, self._validate(arrays))
+            if not self._catch_up.is_behind:
+                self._periodic.after_step()
             return self._catch_up_if_behind(arrays)
         finally:
             if self._balancer is not None:

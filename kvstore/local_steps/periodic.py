@@ -41,6 +41,10 @@ class PeriodicSteps:
             self._has_copy = False
             self.checkpoints.write()
 
+    def after_step(self) -> None:
+        if self._has_copy and not self._fragments.first.awaits_tables:
+            self.checkpoints.has_result()
+
     def after_finish(self) -> None:
         self._has_finished = True
         self.checkpoints.note_finished(True)

@@ -1,7 +1,7 @@
 """Puts off a worker's death by SIGTERM until it has saved its work.
 
 Python runs a handler only in the main thread, which may hang in a collective of a peer that has died. So a thread
-learns of the signal through a pipe, calls the functions that were given to `watch`, and then ends the process by SIGTERM.
+learns of the signal through a pipe, calls the functions that were given to `watch`, and ends the process by SIGTERM.
 
 A program with a handler of its own, or of its framework, decides by itself when it ends. The functions are called all
 the same, and its exit waits for them.

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
+from kvstore.bindings.torch.checkpoint.registered import is_scheduler
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -63,6 +64,8 @@ class ReplicaSteps:
                     link.edits.before_round()
                     worker.step()
                     link.edits.after_round()
+                    if self._have_schedulers_stepped():
+                        worker.kvstore.checkpoints.steps.settle()
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -84,6 +87,11 @@ class ReplicaSteps:
         self.schedules.after_load()
         if self.samples is not None:
             self.samples.after_load()
+
+    def _have_schedulers_stepped(self) -> bool:
+        """Whether all are at this step. Otherwise the script may still step one, which belongs to this checkpoint."""
+        schedulers = filter(is_scheduler, self._checkpoints.registered)
+        return all(getattr(scheduler, "last_epoch", None) == self._link.steps for scheduler in schedulers)
 
     def _before_first_step(self) -> None:
         self._has_stepped = True

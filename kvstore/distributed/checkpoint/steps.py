@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
 
 from kvstore.checkpoint.local_disk import LocalDisk
@@ -33,6 +34,7 @@ class DistStepCheckpoints(StepCheckpoints):
     ) -> None:
         self._worker, self._writer, self._user_state, self._locked = worker, writer, user_state, locked
         self._copy: Copy | None = None
+        self._may_settle = False
         self._last_round = -1
         """The store's round at the last call of `announce`."""
         self._has_warned = False
@@ -68,7 +70,7 @@ class DistStepCheckpoints(StepCheckpoints):
             # A round names a checkpoint's files, so it must not have a second one.
             if self._copy is None and (writer.latest is None or writer.latest.number != number):
                 self._copy = writer.copy_for_reserve(number, user_state)
-            writer.awaits_copy = self._copy is not None
+            writer.awaits_copy, self._may_settle = self._copy is not None, False
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
 
@@ -83,6 +85,24 @@ class DistStepCheckpoints(StepCheckpoints):
     def amend(self, user_state: UserState) -> None:
         if self._copy is not None:
             self._copy.user_state |= user_state
+
+    def has_result(self) -> None:
+        self._may_settle = True
+        if not self._worker.registry.in_use:
+            self.settle()
+
+    def settle(self) -> None:
+        copy = self._copy
+        if copy is None or not self._may_settle:
+            return
+        self._may_settle = False
+        if copy.in_reserve:
+            self.write()
+            return
+        # One that is due still waits for `write`, since `finish` may add the equal buffers.
+        with self._locked():
+            self._writer.write(replace(copy, in_reserve=True))
+        self._writer.awaits_copy = False
 
     def write(self) -> None:
         copy, self._copy = self._copy, None

@@ -54,13 +54,15 @@ def in_replicas(model):
     wrapped = torch.nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     local = LocalSteps(wrapped, optimizer=optimizer, sync_every=EVERY, compression_params=None)
-    local.register_state(optimizer)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    local.register_state(optimizer, scheduler)
     say("begins at", local.steps)
     while local.steps < STEPS:
         optimizer.zero_grad()
         wrapped(batch(local.steps, 2 * local.replica + dist.get_rank())).square().mean().backward()
         optimizer.step()
         local.step()
+        scheduler.step()  # so the copy of a round is complete only in the next step, which needs the followers
         wait_for_signal(local.steps)
     local.finish()
 

@@ -39,12 +39,20 @@ def assert_resumes_at(make_job, folder, step, **settings):
 def test_the_last_round_is_written_without_another_step(make_job, tmp_path, schedule):
     settings = {"scheduler_last": True, **schedule}
     job = make_job(2, 2, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
-    scripts = job.parallel(lambda store: Script(store, **settings).train(3 * EVERY - 1))
+    job.parallel(lambda store: Script(store, **settings).train(3 * EVERY - 1))
     assert not list(tmp_path.iterdir())
     job.parallel(save)
-    # With the longest delay, the result of step 12 is applied in step 17, and `fragments` waits for it before that.
     assert_resumes_at(make_job, tmp_path, 2 * EVERY, **settings)
-    assert [script.local.steps for script in scripts] == [17, 17]
+
+
+@pytest.mark.parametrize("every", [NEVER, 2], ids=["not due", "due"])
+@pytest.mark.parametrize(("scheduler_last", "step"), [(False, 2 * EVERY), (True, EVERY)], ids=["", "late scheduler"])
+def test_a_round_counts_from_the_end_of_its_step(make_job, tmp_path, every, scheduler_last, step):
+    """As in a long evaluation. The copy of a scheduler that steps after `local.step()` would be one step behind."""
+    job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=every)
+    job.parallel(lambda store: Script(store, scheduler_last).train(2 * EVERY))
+    job.parallel(save)
+    assert_resumes_at(make_job, tmp_path, step, scheduler_last=scheduler_last)
 
 
 def test_a_round_that_only_one_worker_has_pushed_is_left_out(make_job, tmp_path):
@@ -71,7 +79,7 @@ def test_a_round_in_flight_is_written_too_if_it_completes(make_job, tmp_path):
 @pytest.mark.parametrize("rank", [0, 1])
 def test_one_worker_has_the_others_write_their_files(make_job, tmp_path, rank):
     job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
-    scripts = job.parallel(lambda store: Script(store).train(2 * EVERY))
+    scripts = job.parallel(lambda store: Script(store, scheduler_last=True).train(2 * EVERY))
     scripts[rank].step()  # only this one has completed its copy of the round
     save(job.stores[rank])
     job.stores[1 - rank].pull("0")  # the server has passed the request on before it answers this

@@ -1,0 +1,83 @@
+"""SIGTERM in real processes: who saves, who dies, and when."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+START = """
+import os, signal, sys, threading
+from kvstore.runtime import termination
+
+termination.LOOK_EVERY = 0.05
+saving, may_end = threading.Event(), threading.Event()
+
+def save(stop):
+    saving.set()
+    may_end.wait()
+    print("saved", flush=True)
+
+def terminate():
+    os.kill(os.getpid(), signal.SIGTERM)
+"""
+KILLED = -signal.SIGTERM
+CASES = {
+    "it saves once and dies, however often the signal comes": (
+        "termination.Watch(save); terminate(); saving.wait(); terminate(); may_end.set(); threading.Event().wait()",
+        KILLED, "saved\n",
+    ),
+    "the end of the program waits": (
+        "termination.Watch(save); terminate(); threading.Timer(0.1, may_end.set).start()", KILLED, "saved\n",
+    ),
+    "an error after the signal is not printed": (
+        "termination.Watch(save); may_end.set(); terminate(); raise ConnectionError", KILLED, "saved\n",
+    ),
+    "the main thread never runs the handler": (
+        """
+import ctypes
+termination.Watch(save); may_end.set()
+libc, mutex = ctypes.CDLL(None), ctypes.create_string_buffer(128)
+libc.pthread_mutex_lock(mutex)
+threading.Timer(0.3, terminate).start()
+libc.pthread_mutex_lock(mutex)
+""",
+        KILLED, "saved\n",
+    ),
+    "an earlier handler decides": (
+        """
+signal.signal(signal.SIGTERM, lambda *_: may_end.set())
+watch = termination.Watch(save); terminate(); saving.wait(); watch.close(); print("goes on")
+""",
+        0, "saved\ngoes on\n",
+    ),
+    "a later handler decides, also if it calls ours": (
+        """
+watch = termination.Watch(save)
+ours = signal.signal(signal.SIGTERM, lambda *arguments: (ours(*arguments), may_end.set()))
+terminate(); saving.wait(); watch.close(); print("goes on", signal.getsignal(signal.SIGTERM) != signal.SIG_DFL)
+""",
+        0, "saved\ngoes on True\n",
+    ),
+    "close restores the default": (
+        "termination.Watch(save).close(); print(signal.getsignal(15).name, signal.set_wakeup_fd(-1))",
+        0, "SIG_DFL -1\n",
+    ),
+    "a forked child dies at once, and alone": (
+        """
+import warnings; warnings.simplefilter("ignore")
+watch = termination.Watch(save); may_end.set()
+if not (child := os.fork()):
+    terminate(); threading.Event().wait()
+print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])); watch.close()
+""",
+        0, f"{KILLED}\n",
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("program", "code", "output"), CASES.values(), ids=CASES)
+def test_sigterm(program, code, output):
+    done = subprocess.run([sys.executable, "-c", START + program], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout, done.stderr) == (code, output, "")
