@@ -181,7 +181,7 @@ def test_launch_options(planned: list[Plan]) -> None:
     assert (plan.worker_env, plan.server_env) == ({"B": "1"}, {"C": "2"})
     assert plan.env == {
         "A": "x y", "HERE": "here", "DMLC_INTERFACE": "lo", "KVSTORE_INSECURE": "1", "KVSTORE_TIMEOUT": "7",
-        "KVSTORE_TRANSPORT": "ipc", "KVSTORE_LOG": "info",
+        "KVSTORE_TRANSPORT": "ipc", "KVSTORE_LOG": "info", "KVSTORE_GRACE": "1.5",
     }  # fmt: skip
 
 

@@ -73,12 +73,13 @@ def told(here, name, seconds=100):
     return [file.read_text() for file in files]
 
 
-def processes_of(here):
-    """The living processes that were started with this folder, in the order of their pids."""
+def processes_of(here, word=""):
+    """The living processes that were started with this folder and have `word` in their command, by rising pid."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.pid != os.getpid() and process.environ().get("HERE") == str(here):
+            is_ours = process.pid != os.getpid() and process.environ().get("HERE") == str(here)
+            if is_ours and word in " ".join(process.cmdline()):
                 found.append(process)
     return found
 

@@ -165,10 +165,12 @@ def test_they_do_not_wait_for_workers_that_have_died(commands, tmp_path):
 
 
 def test_they_exit_when_the_grace_period_is_over(commands, tmp_path):
-    for service in by_hand(commands, WITH_HANDLER, KVSTORE_GRACE="200ms"):
-        told(tmp_path, "ready")
+    scheduler, server = by_hand(commands, WITH_HANDLER, KVSTORE_GRACE="3.5s")
+    told(tmp_path, "ready")
+    for service in (server, scheduler):
         service.process.terminate()
-        assert service.process.wait(20) in (143, 1)  # the server may have lost the scheduler first
+    assert "the scheduler got SIGTERM; waiting up to" in scheduler.finish(143)
+    server.finish(143)
 
 
 GOSSIPS = f"""{PRELUDE}
@@ -228,7 +230,7 @@ def test_a_server_finishes_its_checkpoint_after_the_workers_have_exited(commands
     launcher = commands.start(*LAUNCH, *options, "--", *python(DIES_AT_ONCE), PYTHONPATH=path)
     until((tmp_path / "writes").exists)
     launcher.process.terminate()
-    until(lambda: not any("scheduler" in process.cmdline() for process in processes_of(tmp_path)))
+    until(lambda: not processes_of(tmp_path, "kvstore.server scheduler"))
     send(processes_of(tmp_path), signal.SIGTERM)
     (tmp_path / "go").touch()
     assert "resumes from round 2" in launcher.finish(143)

@@ -55,6 +55,6 @@ def test_a_job_saves_at_its_time_limit(cluster, tmp_path):
     reach_time_limit(cluster, job)
 
     told(handled, "caught")
-    assert any("slurm_script" in " ".join(process.cmdline()) for process in processes_of(handled))
+    assert processes_of(handled, "slurm_script"), "the batch script waits for srun"
     assert_saves(handled)
     assert_ends_by_itself(cluster, job, handled)
