@@ -87,7 +87,9 @@ class ServerStateMachine(MemberStateMachine):
         """Whether a worker is in the job, or this server is about to leave a job that is over."""
         roster = self.member.roster
         has_workers = len(roster.gone(Role.WORKER)) < self._config.num_workers
-        return self.member.joined and (has_workers or roster.job_is_over)
+        if self.member.state is MemberState.JOINING:  # also after the scheduler has exited, which nobody replaces now
+            return False
+        return has_workers or roster.job_is_over
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         if isinstance(message, messages.AskStatus):

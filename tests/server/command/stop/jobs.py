@@ -58,6 +58,26 @@ if kv.rank == 0:
     signal.raise_signal(signal.SIGTERM)
 """
 
+# Every step adds 1, so the weights count the steps. It pauses in its fourth round, and ends at once if it has resumed.
+WITHOUT_HANDLER = f"""{PRELUDE}
+with kvstore.create("dist_sync") as kv:
+    weights = {{"w": np.zeros(1000, np.float32)}}
+    local = kvstore.LocalSteps(kv, weights, sync_every=3, compression_params=None, outer_lr=1.0, outer_momentum=0.0)
+    if local.steps:
+        tell("resumed", [local.steps, float(weights["w"][0])])
+    else:
+        for _ in range(10):
+            weights["w"] += 1
+            local.step(weights)
+        kv.barrier()
+        tell("ready", os.getpid())
+        until(lambda: False)
+"""
+
+
+def checkpoints_on_stop_only(here):
+    return {"KVSTORE_CHECKPOINT_DIR": str(here / "checkpoints"), "KVSTORE_CHECKPOINT_EVERY": "1000"}
+
 
 def until(condition, seconds=100):
     deadline = time.monotonic() + seconds
@@ -89,6 +109,11 @@ def send(processes, *numbers):
         for number in numbers:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
+
+
+def assert_resumes(here):
+    """Workers `WITHOUT_HANDLER` have lost only the step after their last round."""
+    assert told(here, "resumed") == ["[9, 9.0]"] * 2
 
 
 def assert_saves(here):

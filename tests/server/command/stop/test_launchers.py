@@ -12,7 +12,18 @@ import pytest
 
 from kvstore.launchers.ray import Services
 from tests.server.command.remote import GRADKV, TOKEN, Commands, reserved_port
-from tests.server.command.stop.jobs import PRELUDE, WITH_HANDLER, assert_saves, processes_of, send, told, until
+from tests.server.command.stop.jobs import (
+    PRELUDE,
+    WITH_HANDLER,
+    WITHOUT_HANDLER,
+    assert_resumes,
+    assert_saves,
+    checkpoints_on_stop_only,
+    processes_of,
+    send,
+    told,
+    until,
+)
 
 pytestmark = pytest.mark.processes
 LAUNCH = [*GRADKV, "launch", "-n", "2", "--dashboard", "off"]
@@ -133,6 +144,30 @@ def test_ray_starts_no_new_job_while_a_worker_saves(commands, tmp_path):
         assert_saves(tmp_path)
     again.result()
     assert not stopped.running and services._supervised.running
+
+
+def under_launch_and_join(commands):
+    return with_join(commands, "--host 127.0.0.1", python(WITHOUT_HANDLER))
+
+
+def under_ray(commands):
+    services = Services(2, 2, "127.0.0.1")
+    commands.callback(services.end)
+    return [commands.start(*python(WITHOUT_HANDLER), **services.enter(rank)) for rank in range(2)]
+
+
+@pytest.mark.parametrize("start", [under_launch_and_join, under_ray])
+def test_a_script_without_a_handler_resumes_from_its_last_round(commands, tmp_path, monkeypatch, start):
+    for name, value in checkpoints_on_stop_only(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    started = start(commands)
+    told(tmp_path, "ready")
+    send(processes_of(tmp_path), signal.SIGTERM)
+    assert_all_end(tmp_path)
+    printed = "".join(command.process.stdout.read() for command in started)
+    assert printed.count("has written its part of the checkpoint") == 2 and "Traceback" not in printed, printed
+    start(commands)
+    assert_resumes(tmp_path)
 
 
 def by_hand(commands, program, servers=1, **variables):

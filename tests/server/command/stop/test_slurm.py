@@ -8,7 +8,16 @@ from pathlib import Path
 import pytest
 
 from tests.scripts.test_network import needs_root
-from tests.server.command.stop.jobs import WITH_HANDLER, assert_saves, processes_of, told, until
+from tests.server.command.stop.jobs import (
+    WITH_HANDLER,
+    WITHOUT_HANDLER,
+    assert_resumes,
+    assert_saves,
+    checkpoints_on_stop_only,
+    processes_of,
+    told,
+    until,
+)
 from tests.server.command.stop.slurm import slurm_cluster
 
 pytestmark = [pytest.mark.slow, needs_root]
@@ -29,8 +38,7 @@ def submit(cluster, here, program):
     options = ["--parsable", "--nodes=1", "--ntasks-per-node=2", "--cpus-per-task=1", f"--output={here / 'output'}"]
     return cluster.run(
         "sbatch", *options, str(script), "-c", program, PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-        HERE=str(here), KVSTORE_KERNELS="numpy", KVSTORE_CHECKPOINT_DIR=str(here / "checkpoints"),
-        KVSTORE_CHECKPOINT_EVERY="1000",
+        HERE=str(here), KVSTORE_KERNELS="numpy", **checkpoints_on_stop_only(here),
     )  # fmt: skip
 
 
@@ -47,14 +55,23 @@ def assert_ends_by_itself(cluster, job, here):
     assert "Traceback" not in output and "Unable to" not in output, output  # as srun says of another attempt
 
 
-def test_a_job_saves_at_its_time_limit(cluster, tmp_path):
-    handled = tmp_path / "handled"
-    job = submit(cluster, handled, WITH_HANDLER)
+def test_jobs_with_and_without_a_handler_save_at_their_time_limit(cluster, tmp_path):
+    handled, plain = tmp_path / "handled", tmp_path / "plain"
+    job, plain_job = submit(cluster, handled, WITH_HANDLER), submit(cluster, plain, WITHOUT_HANDLER)
     told(handled, "ready")
+    told(plain, "ready")
     cluster.run("scancel", "--signal=USR1", job)  # what `sbatch --signal` sends before the limit
     reach_time_limit(cluster, job)
+    reach_time_limit(cluster, plain_job)
 
     told(handled, "caught")
     assert processes_of(handled, "slurm_script"), "the batch script waits for srun"
     assert_saves(handled)
     assert_ends_by_itself(cluster, job, handled)
+
+    until(lambda: cluster.state(plain_job) != "RUNNING")
+    assert_ends_by_itself(cluster, plain_job, plain)
+    assert not list(plain.glob("resumed-*"))
+    again = submit(cluster, plain, WITHOUT_HANDLER)
+    assert_resumes(plain)
+    until(lambda: cluster.state(again) == "COMPLETED")
