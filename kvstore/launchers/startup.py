@@ -22,6 +22,7 @@ from kvstore.launchers.place import SHARED, Job, scheduler_address, start_timeou
 from kvstore.launchers.process_group import ProcessGroup, introduce, rank_and_size
 from kvstore.launchers.shared_directory import marked, read_marker
 from kvstore.launchers.supervised import Share, Supervised
+from kvstore.runtime.termination import BEFORE_DEATH
 from kvstore.runtime.thread import AtExit
 
 SAY_AFTER = 10.0  # seconds after which a worker that is done says why it has not ended
@@ -99,6 +100,7 @@ def _start(
             read_marker(job, timeout)
         supervised = Supervised({**settings, **job, "checkpoint_dir": None}, share, timeout)
         on_failure.callback(supervised.stop)
+        BEFORE_DEATH.append(supervised.begin_grace)  # torchrun signals only its workers
         on_failure.callback(AtExit(partial(_finish, supervised)).cancel)
         job |= supervised.settings if share.scheduler else {}
     if place.rank == 0:

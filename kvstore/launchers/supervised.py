@@ -85,6 +85,10 @@ class Supervised:
             self._connection.close()
         return not self.running
 
+    def begin_grace(self) -> None:
+        """Pass SIGTERM on, so that the supervisor outlives this process until the other workers have saved."""
+        self._process.terminate()
+
     def stop(self) -> None:
         """End the supervisor and its processes. The other machines of the job are notified at once."""
         if self.running:  # else its pid may be another process's by now

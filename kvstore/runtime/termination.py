@@ -49,6 +49,8 @@ class Stop:
 
 Save = Callable[[Stop], None]
 """Saves what it can after SIGTERM, in a bounded time. It is called in a thread of its own."""
+BEFORE_DEATH: list[Callable[[], None]] = []
+"""Called just before the process ends by SIGTERM, which runs no `atexit` function."""
 
 
 class _Watcher:
@@ -181,6 +183,8 @@ def is_ending() -> bool:
 
 
 def _die() -> None:
+    for call in BEFORE_DEATH:
+        call()
     # `signal.signal` works only in the main thread.
     set_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p)(("PyOS_setsig", ctypes.pythonapi))
     set_handler(signal.SIGTERM, int(signal.SIG_DFL))
@@ -192,6 +196,7 @@ def _die() -> None:
 def _forget_in_child() -> None:
     """A forked process has no thread to end it, and its signals are not its parent's."""
     global _watcher
+    BEFORE_DEATH.clear()
     watcher, _watcher = _watcher, None
     if watcher is not None:
         if watcher.is_installed():

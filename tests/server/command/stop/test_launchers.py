@@ -156,13 +156,28 @@ def under_ray(commands):
     return [commands.start(*python(WITHOUT_HANDLER), **services.enter(rank)) for rank in range(2)]
 
 
-@pytest.mark.parametrize("start", [under_launch_and_join, under_ray])
+def under_srun(commands):
+    """The test plays srun, with a task on each of two nodes."""
+    variables = {
+        "SLURM_JOB_ID": str(os.getpid()), "SLURM_STEP_NODELIST": "localhost", "SLURM_STEP_NUM_NODES": "2",
+        "SLURM_STEP_NUM_TASKS": "2", "SLURM_LOCALID": "0",
+    }  # fmt: skip
+    worker = python(WITHOUT_HANDLER)
+    return [commands.start(*worker, **variables, SLURM_PROCID=rank, SLURM_NODEID=rank) for rank in "01"]
+
+
+@pytest.mark.parametrize("start", [under_launch_and_join, under_ray, under_srun])
 def test_a_script_without_a_handler_resumes_from_its_last_round(commands, tmp_path, monkeypatch, start):
     for name, value in checkpoints_on_stop_only(tmp_path).items():
         monkeypatch.setenv(name, value)
     started = start(commands)
-    told(tmp_path, "ready")
-    send(processes_of(tmp_path), signal.SIGTERM)
+    workers = [psutil.Process(int(pid)) for pid in told(tmp_path, "ready")]
+    if start is under_srun:  # only the workers get it, as from torchrun; and the parent of a supervisor dies first
+        workers[0].terminate()
+        started[0].process.wait(30)
+        workers[1].terminate()
+    else:
+        send(processes_of(tmp_path), signal.SIGTERM)
     assert_all_end(tmp_path)
     printed = "".join(command.process.stdout.read() for command in started)
     assert printed.count("has written its part of the checkpoint") == 2 and "Traceback" not in printed, printed
