@@ -44,7 +44,7 @@ PAUSE_BUDGET = 60.0
 _PART = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.server-([0-9]{1,4})-of-([0-9]{1,4})")
 _OWN = re.compile(r"round-([0-9]{1,18})\.([0-9a-f]{8})\.worker-([0-9]{1,7})")
 _REGISTERED = re.compile(r"([0-9]+/)?kept state .+")  # in this layout, registered state is stored as keys
-CHUNKS, _RUN = "chunks", "run"  # in the `extra` of a part
+CHUNKS, _RUN, _ABSENT = "chunks", "run", "absent"  # in the `extra` of a part
 
 
 class WorkerFile(NamedTuple):
@@ -127,11 +127,13 @@ def write_part(
     optimizer: Mapping[str, Any],
     user_state: UserState,
     earlier_jobs: Sequence[str] = (),
+    absent: Sequence[int] = (),
 ) -> None:
     """Write one part; once this job has `KEPT` complete checkpoints, remove the older ones of its run.
 
     `optimizer` is the specification of the servers' one, as plain data; empty for none. `earlier_jobs` is the result
-    of `jobs_resumed`; files of any other job are never removed. Raises CheckpointError.
+    of `jobs_resumed`; files of any other job are never removed. `absent` has the ranks that were out of the job, and so
+    write no file. Raises CheckpointError.
     """
     content = Checkpoint(
         arrays={number: chunk.arrays for number, chunk in enumerate(chunks)},
@@ -142,6 +144,7 @@ def write_part(
             CHUNKS: [[chunk.key, list(chunk.shape), chunk.start] for chunk in chunks],
             USER_STATE: user_state,
             _RUN: earlier_jobs[0] if earlier_jobs else periodic.job,
+            _ABSENT: list(absent),
         },
     )  # fmt: skip
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
@@ -222,6 +225,7 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
     """Return the latest checkpoint that is complete and undamaged; warn of later ones that are not.
 
     The one before it is taken if that has the files of more workers: they may have died while they wrote theirs.
+    The file of a worker that was out of the job already is worth the loss of one round, and no more.
     Raises CheckpointError if there is none, or the folder cannot be read.
     """
     try:
@@ -237,8 +241,13 @@ def latest_whole(folder: Path) -> PeriodicCheckpoint:
     before = next(usable, None) if any(periodic.ranks() > ranks for periodic in found) else None
     if before is None or not (more := _undamaged_ranks(before)) > ranks:
         return latest
-    missing = latest.worker_file(min(more - ranks))
-    log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, missing)
+    missing = more - ranks
+    if latest.round > before.round + 1:
+        missing -= set(read_header(latest.part(0)).extra.get(_ABSENT, ()))
+    if not missing:
+        return latest
+    file = latest.worker_file(min(missing))
+    log.warning("skipping the checkpoint of round %d: %s is missing or corrupt", latest.round, file)
     return before
 
 

@@ -137,7 +137,8 @@ class ServerStateMachine(MemberStateMachine):
         checkpoint = PeriodicCheckpoint(
             Path(config.snapshot_dir), message.round, job, config.num_servers + message.with_model
         )
-        return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0)
+        absent = [rank for rank in range(config.num_workers) if not self.member.roster.worker(rank).in_rounds]
+        return self._checkpoints.take(message, self.shard, checkpoint, self.member.rank or 0, absent)
 
     def _answer_done(self, now: float) -> list[Action]:
         actions: list[Action] = []

@@ -65,16 +65,18 @@ class PartWriter:
         """One worker may ask for a checkpoint before the leader has had it taken."""
         self._has_ended_pauses = False
 
-    def take(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> Future[None]:
+    def take(
+        self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
+    ) -> Future[None]:
         """Take what `message` asks for, as the part number `server`; the future completes once the file is written.
 
-        For a part in reserve, it is complete at once.
+        For a part in reserve, it is complete at once. `absent`: see `write_part`.
 
         Raises:
             ConfigError: there is nothing to save. ProtocolError: it comes too late.
         """
         if self._part is None or _moment(self._part.request) != _moment(message):
-            self._begin(message, shard, checkpoint, server)
+            self._begin(message, shard, checkpoint, server, absent)
         if message.round in self._wanted_rounds:
             return self._write_part()
         if message.in_reserve:
@@ -115,7 +117,9 @@ class PartWriter:
         if part.is_wanted and not part.missing:
             self._submit(partial(_write, part))
 
-    def _begin(self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int) -> None:
+    def _begin(
+        self, message: TakeSnapshot, shard: Shard, checkpoint: PeriodicCheckpoint, server: int, absent: Sequence[int]
+    ) -> None:
         own = {key: msgspec.json.decode(text) for key in message.keys if (text := shard.own_optimizer(key))}
         if shard.optimizer is None and not shard.has_own_optimizers and not message.with_model:
             raise ConfigError(
@@ -145,6 +149,7 @@ class PartWriter:
             optimizer=optimizer,
             user_state=message.user_state,
             earlier_jobs=self._earlier_jobs,
+            absent=absent,
         )
         part = self._part = _Part(message, write, len(wanted), sums=not optimizer, own_optimizers=own)
         for stored, chunk, number in wanted:

@@ -6,6 +6,7 @@ import signal
 import threading
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
@@ -88,6 +89,25 @@ def test_one_worker_has_the_others_write_their_files(make_job, tmp_path, rank):
     job.parallel(lambda store: scripts[store.rank].train(4 * EVERY + 1))
     assert {file.name.split(".")[0] for file in tmp_path.iterdir()} == {"round-2"}
     assert_resumes_at(make_job, tmp_path, 2 * EVERY)
+
+
+def test_a_store_that_pushes_in_every_step_takes_a_checkpoint_for_any_worker(make_job, tmp_path):
+    job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+
+    def step(store):
+        store.pushpull("w", np.ones(4, np.float32))
+
+    job.parallel(lambda store: store.set_optimizer("sgd", learning_rate=1.0))
+    job.parallel(lambda store: store.init("w", np.zeros(4, np.float32)))
+    job.parallel(step)
+    save(job.stores[1])  # not the leader
+    job.stores[1].pull("w")
+    job.stores[0].pull("w")  # the server has passed the request on before it answers this
+    for _ in range(5):
+        job.parallel(step)
+        job.parallel(wait_for_snapshot)
+    assert [file.name.split(".")[0] for file in tmp_path.iterdir()] == ["round-2"]
+    assert latest_whole(tmp_path).read().arrays["w"]["value"].tolist() == [-4] * 4
 
 
 @pytest.mark.processes
