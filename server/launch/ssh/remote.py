@@ -1,81 +1,103 @@
-"""The program that ssh starts on a host: `gradkv join` for one `Task`, for as long as the launcher is alive."""
+"""The program that ssh starts on a host: runs `remote_join.py` for each `Task`, and sends their output as frames.
+
+It exits when the launcher's heartbeats end or stop, and its workers end with it.
+"""
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import select
-import socket
+import subprocess
 import sys
 import threading
-from pathlib import Path
-
-import click
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import IO
 
 from kvstore import __version__
-from kvstore.config import ENVIRONMENT, environment_of
-from kvstore.errors import ConfigError, KVStoreError
-from kvstore.server.launch.gpus import find_gpus
-from kvstore.server.launch.join import join
-from kvstore.server.launch.plan import joined_environment, thread_limits
+from kvstore.server.launch.ssh.frames import ERR, EXIT, LONGEST, OUT, Frame
 from kvstore.server.launch.ssh.login import READY, SSH_FAILED, Task
-from kvstore.server.launch.token import read_token
-from kvstore.server.observe.web import LOOPBACK
-from kvstore.server.tables import remark
+from kvstore.server.process import caught_signals
+
+SIGNAL_LAG = 0.5
+"""Seconds by which the SIGTERM of a host's shutdown may reach this process later than sshd."""
+_SENDING = threading.Lock()
 
 
-def main() -> int:
-    """Return the exit code of `join`."""
-    click.echo(READY + __version__)
-    line = sys.stdin.buffer.readline()
-    if not line.endswith(b"\n"):
-        return SSH_FAILED
-    task = Task(**json.loads(line))
-    threading.Thread(target=_exit_without_launcher, args=(os.dup(0), task.silence_limit), daemon=True).start()
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # the worker must not read the heartbeats
+def main() -> None:
+    # A signal to all processes of the host is for each `join`, whose last output has yet to pass through here.
+    with caught_signals() as caught:
+        _send(f"{READY}{__version__}\n".encode())
+        joins: list[threading.Thread] = []
+        task, unread = None, b""
+        while data := _receive(task.silence_limit if task else None):
+            *lines, unread = (unread + data).split(b"\n")
+            for line in filter(None, lines):
+                task = Task(**json.loads(line))
+                joins.append(_in_thread(_run_join, task))
+        _wait(joins, SIGNAL_LAG)
+        if caught and task:  # the shutdown has ended sshd too, but the workers may be saving
+            _wait(joins, task.grace)
+
+
+def _receive(seconds: float | None) -> bytes:
+    """Return the launcher's next bytes; none if it has hung up, or is silent for so long."""
+    with suppress(OSError):
+        if select.select([0], [], [], seconds)[0]:
+            return os.read(0, 1 << 16)
+    return b""
+
+
+def _send(data: bytes) -> None:
+    """Without a connection the data is dropped, so that a worker can still print."""
+    with _SENDING, suppress(OSError):
+        while data:
+            data = data[os.write(1, data) :]
+
+
+def _run_join(task: Task) -> None:
     try:
-        if task.forwarded_port:
-            _check_is_private(task.forwarded_port)
-        environment = _environment(task)
-        return join(task.command, environment, find_gpus(environment, task.gpus_per_worker))
-    except KVStoreError as error:
-        click.echo(remark(str(error)), err=True)
-        return 2 if isinstance(error, ConfigError) else 1
+        process = subprocess.Popen(
+            [sys.executable, "-m", "kvstore.server.launch.ssh.remote_join"],
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+        )  # fmt: skip
+    except OSError as error:
+        _send(Frame(task.rank, ERR, f"gradkv: cannot start a process: {error}\n".encode()).encode())
+        _send(Frame(task.rank, EXIT, b"1").encode())
+        return
+    assert process.stdin is not None
+    copiers = [_in_thread(_copy, process.stdout, task.rank, OUT), _in_thread(_copy, process.stderr, task.rank, ERR)]
+    with suppress(OSError):  # it has exited already
+        process.stdin.write(task.encode())
+        process.stdin.flush()
+    for copier in copiers:
+        copier.join()
+    _send(Frame(task.rank, EXIT, b"%d" % process.wait()).encode())
+    with suppress(OSError):
+        process.stdin.close()  # only now, since `remote_join` takes that for the launcher's end
 
 
-def _environment(task: Task) -> dict[str, str]:
-    """Return the worker's environment. ssh activates no virtual environment, so this Python goes first in PATH."""
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
-    inherited = {**thread_limits(task.local_workers), **task.defaults, **os.environ, "PATH": path, **task.variables}
-    job = read_token(task.token) | environment_of(worker_id=task.rank, local_rank=task.local_rank)
-    if task.forwarded_port:
-        job |= environment_of(root_uri=LOOPBACK, root_port=task.forwarded_port)
-        inherited.pop(ENVIRONMENT["proxy"], None)
-    return joined_environment(job, inherited)
+def _copy(stream: IO[bytes], rank: int, kind: int) -> None:
+    with stream:
+        while data := os.read(stream.fileno(), LONGEST):
+            _send(Frame(rank, kind, data).encode())
 
 
-def _check_is_private(port: int) -> None:
-    """Raise ConfigError if sshd listens on all addresses. The port is then taken on another loopback address too."""
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.2", port))
-        except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                raise ConfigError(
-                    "sshd would open the job's port to the network, because it has `GatewayPorts yes`. Change that to "
-                    "`clientspecified`, or pass --host ADDRESS to connect without ssh's forwarding"
-                ) from error
+def _in_thread(function: Callable[..., None], *arguments: object) -> threading.Thread:
+    """Output may wait for a slow reader, and the heartbeats must be read meanwhile."""
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
 
 
-def _exit_without_launcher(heartbeats: int, silence_limit: float) -> None:
-    """Exit when the heartbeats end or stop. The guard process of `join` then kills the worker and its descendants."""
-    try:
-        while select.select([heartbeats], [], [], silence_limit)[0] and os.read(heartbeats, 4096):
-            pass
-    finally:
-        os._exit(SSH_FAILED)
+def _wait(threads: list[threading.Thread], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0.0))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
+    os._exit(SSH_FAILED)

@@ -1,13 +1,16 @@
-"""One ssh process: its start-up dialogue with `remote.py`, and its output."""
+"""One ssh process: its start-up dialogue with `remote.py`, and the output and exit code of each task that it runs."""
 
 from __future__ import annotations
 
 import os
+import queue
 import re
 import selectors
+import signal
 import subprocess
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,73 +18,125 @@ from typing import IO
 
 from kvstore import __version__
 from kvstore.server.launch.output import Lines, Process, Sink, prefix
-from kvstore.server.launch.ssh.login import HEARTBEAT, READY
+from kvstore.server.launch.ssh.frames import ERR, EXIT, OUT, Frame, split_frame
+from kvstore.server.launch.ssh.login import HEARTBEAT, LOGGED_IN, READY, SSH_FAILED, Task
 
-_NEEDS_PROMPT = re.compile(r"Permission denied \(|Host key verification failed")
-_GATEWAY_CLOSED = re.compile(rb"connect_to 127\.0\.0\.1 port \d+: failed\.\r?\n")  # ssh says this after the job's end
-_IGNORING_INTERRUPTS = ("/bin/sh", "-c", 'trap "" INT; exec "$@"', "sh")
+_GATEWAY_CLOSED = re.compile(r"connect_to 127\.0\.0\.1 port \d+: failed\.")  # ssh says this after the job's end
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_IGNORING_STOP_SIGNALS = ("/bin/sh", "-c", 'trap "" INT TERM HUP; exec "$@"', "sh")
+
+
+class Output:
+    """Copies standard output and standard error to `sinks`, with the prefix of `worker` if there is one."""
+
+    def __init__(self, worker: Process | None, sinks: Sequence[Sink]) -> None:
+        self._sinks = sinks
+        self._lines = [Lines(prefix(worker, colour=sink.colour) if worker else b"", sink.colour) for sink in sinks]
+
+    def rename(self, worker: Process) -> None:
+        """Change the prefix, if there is one."""
+        for lines, sink in zip(self._lines, self._sinks, strict=True):
+            if lines.prefix:
+                lines.prefix = prefix(worker, colour=sink.colour)
+
+    def write(self, kind: int, data: bytes) -> None:
+        self._sinks[kind].write(self._lines[kind].feed(data, time.monotonic()))
+
+    def flush(self) -> None:
+        for lines, sink in zip(self._lines, self._sinks, strict=True):
+            sink.write(lines.flush())
+
+
+class Channel:
+    """One task in a session.
+
+    `code`: the exit code of its `join`, below 0 for a signal; `SSH_FAILED` if the session ended first; None until then.
+    """
+
+    def __init__(self, output: Output) -> None:
+        self.output = output
+        self.code: int | None = None
+        self._errors = b""  # the latest
+
+    @property
+    def last_error(self) -> str:
+        """The last line of standard error."""
+        return self._errors.strip().rpartition(b"\n")[2].decode(errors="replace")
+
+    def take(self, frame: Frame) -> None:
+        if frame.kind == EXIT:
+            self.end(int(frame.data))
+            return
+        if frame.kind == ERR:
+            self._errors = (self._errors + frame.data)[-4096:]
+        self.output.write(frame.kind, frame.data)
+
+    def end(self, code: int) -> None:
+        self.code = code
+        self.output.flush()
 
 
 class Session:
-    """An ssh process. Without `prompts` it has no terminal; with them it shares ours, but ignores Ctrl-C.
+    """An ssh process. Without `prompts` it has no terminal; with them it shares ours.
 
-    Known before `send`: `is_ready`, the forwarded `port`, a `problem` that prevents the start, and whether ssh
-    `needs_prompt`. `last_error` is the last line of standard error.
+    Only `hang_up` and SIGKILL end it. So a signal to all processes of the job leaves the workers their time to save.
+
+    Known before `run`: `is_logged_in`, `is_ready`, the forwarded `port`, and a `problem` that prevents the start.
+    `errors` has the latest lines of ssh's standard error.
     """
 
     def __init__(self, argv: Sequence[str], environment: Mapping[str, str], script: str, prompts: bool) -> None:
         """Raises OSError."""
         self.prompts, self.started = prompts, time.monotonic()
-        self.is_ready = self.needs_prompt = self.has_task = False
-        self.port, self.problem, self.last_error = 0, "", ""
-        self.process = subprocess.Popen(
-            [*_IGNORING_INTERRUPTS, *argv] if prompts else argv, env=environment, start_new_session=not prompts,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0,
-        )  # fmt: skip
-        self._task = b""
-        self._has_news, self._hung_up = threading.Event(), False
+        self.is_logged_in = self.is_ready = self.has_task = False
+        self.port, self.problem = 0, ""
+        self.errors: deque[str] = deque(maxlen=20)
+        # Blocked as well as ignored, because ssh installs handlers when it prompts or uses a ControlMaster.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+        try:
+            self.process = subprocess.Popen(
+                [*_IGNORING_STOP_SIGNALS, *argv], env=environment, start_new_session=not prompts,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0,
+            )  # fmt: skip
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        self._input: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._channels: dict[int, Channel] = {}  # those that run, by the rank of their task
         self._streams: dict[IO[bytes], Callable[[], None]] = {}
-        self._prefixed: list[tuple[Lines, Sink]] = []
-        self._unread: dict[IO[bytes], bytes] = {}
+        self._unread = {OUT: b"", ERR: b""}
         threading.Thread(target=self._write, args=(os.fsencode(script),), daemon=True).start()
 
-    def show(
-        self, selector: selectors.BaseSelector, worker: Process | None, sinks: Sequence[Sink], shown: set[bytes]
-    ) -> None:
-        """Register functions that copy the output to `sinks`, with the prefix of `worker` if there is one.
+    def show(self, selector: selectors.BaseSelector, output: Output, shown: set[bytes]) -> None:
+        """Register the functions that read ssh's output. What belongs to no task goes to `output`.
 
         `shown`: the start-up lines of earlier attempts, which are not repeated.
         """
-        for stream, sink in zip((self.process.stdout, self.process.stderr), sinks, strict=True):
+        for kind, stream in ((OUT, self.process.stdout), (ERR, self.process.stderr)):
             assert stream is not None
-            lines = Lines(prefix(worker, colour=sink.colour) if worker else b"", sink.colour)
-            if worker:
-                self._prefixed.append((lines, sink))
             os.set_blocking(stream.fileno(), False)
-            self._streams[stream] = partial(self._copy, selector, stream, lines, sink, shown)
+            self._streams[stream] = partial(self._copy, selector, stream, kind, output, shown)
             selector.register(stream, selectors.EVENT_READ, self._streams[stream])
 
-    def rename(self, worker: Process) -> None:
-        """Change the prefix of the output, if it has one."""
-        for lines, sink in self._prefixed:
-            lines.prefix = prefix(worker, colour=sink.colour)
-
-    def send(self, task: bytes) -> None:
-        self._task, self.has_task = task, True
-        self._has_news.set()
+    def run(self, task: Task, output: Output) -> Channel:
+        """Start a task on a host that `is_ready`. No other task with its rank may be running."""
+        self.has_task = True
+        self._channels[task.rank] = Channel(output)
+        self._input.put(task.encode())
+        return self._channels[task.rank]
 
     def hang_up(self) -> None:
         """Close ssh's input, which ends the remote processes and then ssh."""
-        self._hung_up = True
-        self._has_news.set()
+        self._input.put(b"")
 
     def poll(self) -> int | None:
-        """Return the exit code, after copying the remaining output; None while ssh runs."""
+        """Return the exit code, after copying the remaining output and ending all channels; None while ssh runs."""
         code = self.process.poll()
         if code is not None:
             self.hang_up()
             for copy in list(self._streams.values()):
                 copy()
+            while self._channels:
+                self._channels.popitem()[1].end(SSH_FAILED)
         return code
 
     def _write(self, script: bytes) -> None:
@@ -90,40 +145,51 @@ class Session:
         with suppress(OSError), open(self.process.stdin.fileno(), "wb", closefd=False) as pipe:
             pipe.write(script)
             pipe.flush()
-            self._has_news.wait()
-            self._has_news.clear()
-            data = self._task
-            while not self._hung_up:
+            data = self._input.get()
+            while data:
                 pipe.write(data)
                 pipe.flush()
-                self._has_news.wait(HEARTBEAT)
-                data = b"\n"
+                try:
+                    data = self._input.get(timeout=HEARTBEAT)
+                except queue.Empty:
+                    data = b"\n"
         self.process.stdin.close()
 
     def _copy(
-        self, selector: selectors.BaseSelector, stream: IO[bytes], lines: Lines, sink: Sink, shown: set[bytes]
+        self, selector: selectors.BaseSelector, stream: IO[bytes], kind: int, output: Output, shown: set[bytes]
     ) -> None:
         if stream.closed:
             return
         has_exited = self.process.returncode is not None  # a ProxyCommand may still hold the pipe open
         read = stream.read(1 << 20)  # None if there is nothing yet
-        has_ended, data = has_exited or read == b"", self._unread.pop(stream, b"") + (read or b"")
-        if stream is self.process.stderr and (data := _GATEWAY_CLOSED.sub(b"", data)).strip():
-            self.last_error = data.strip().rpartition(b"\n")[2].decode(errors="replace")
-        if not self.has_task:
-            *complete, self._unread[stream] = (data + b"\n" * has_ended).split(b"\n")
-            news = [line for line in complete if not self._parse(line.decode(errors="replace")) and line not in shown]
-            shown.update(news)
-            data = b"".join(line + b"\n" for line in news if line.strip())
-        sink.write(lines.feed(data, time.monotonic()) + (lines.flush() if has_ended else b""))
+        has_ended = has_exited or read == b""
+        *complete, self._unread[kind] = (self._unread[kind] + (read or b"") + b"\n" * has_ended).split(b"\n")
+        for line in complete:
+            other, frame = split_frame(line)
+            if frame and frame.rank in self._channels:
+                self._channels[frame.rank].take(frame)
+                if frame.kind == EXIT:
+                    del self._channels[frame.rank]
+            text = other.decode(errors="replace")
+            if not text.strip() or self._parse(text):
+                continue
+            if kind == ERR:
+                self.errors.append(text)
+            if self.has_task or other not in shown:
+                output.write(kind, other + b"\n")
+            if not self.has_task:
+                shown.add(other)
         if has_ended:
             selector.unregister(stream)
             del self._streams[stream]
             stream.close()
 
     def _parse(self, line: str) -> bool:
-        """Take a line of the start-up; return whether it is only for the launcher."""
-        if READY in line:  # it may follow the output of a login script
+        """Take a line that belongs to no task; return whether it is only for the launcher."""
+        if LOGGED_IN in line:  # it may follow the output of a login script
+            self.is_logged_in = True
+            return True
+        if READY in line:
             self.is_ready, version = True, line.partition(READY)[2].strip()
             if version != __version__:
                 self.problem = f"it has gradkv {version}, and this machine {__version__}. Install the same version"
@@ -136,5 +202,4 @@ class Session:
                 "its sshd refuses port forwarding. Set `AllowTcpForwarding yes` there, or pass --host ADDRESS, at "
                 "which that host can reach this machine"
             )
-        self.needs_prompt |= bool(_NEEDS_PROMPT.search(line))
-        return False
+        return bool(_GATEWAY_CLOSED.match(line))

@@ -1,68 +1,54 @@
-"""Runs one ssh `Session` for each remote worker. The supervisor then treats these as any others from `gradkv join`.
+"""Runs each remote worker in its host's ssh session. The supervisor treats these as any others from `gradkv join`.
 
 Nobody else will start a missing worker, so one that fails for good counts as a local one does. After a lost connection
 the worker is dead, and a job with restarts connects again.
 
 An elastic job always connects again, and continues without a host that fails after the start. Meanwhile any `join` may
-take that host's rank. So a session is known by the rank that it was started for, which its worker may no longer have.
+take that host's rank. So a task is known by the rank that it was started for, which its worker may no longer have.
 """
 
 from __future__ import annotations
 
 import math
 import os
-import selectors
 import signal
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from pathlib import Path
+from dataclasses import dataclass, replace
 
 from kvstore.config import ENVIRONMENT, environment_of
-from kvstore.errors import KVStoreError
-from kvstore.launchers import guard
 from kvstore.network.messages import Exited
 from kvstore.runtime.roster import SlotState
-from kvstore.server.launch.children import TICK
 from kvstore.server.launch.exits import Exit, shell_code
 from kvstore.server.launch.output import Process, Sink
-from kvstore.server.launch.plan import Plan, new_job
+from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import NEEDS_STORE, WRONG_SETTINGS
 from kvstore.server.launch.roster_view import RosterView
+from kvstore.server.launch.ssh.connections import HANG_UP, Connections
 from kvstore.server.launch.ssh.hosts import Slot
 from kvstore.server.launch.ssh.login import SSH_FAILED, Login, Task
-from kvstore.server.launch.ssh.session import Session
+from kvstore.server.launch.ssh.session import Channel, Output
 from kvstore.server.launch.supervision import Action, Phase, Say, Signal, Supervision
 from kvstore.server.launch.token import write_token
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.shared_types import Role
 
-AT_ONCE = 8
-"""Logins in progress. By default sshd drops connections when ten are waiting to be authenticated."""
-RETRY = 2.0  # seconds between attempts to reconnect
-HANG_UP = 3.0  # seconds for ssh to exit after its input was closed
-
 
 @dataclass
 class _Worker:
-    """`due`: when to start a session. `retry_until`: when to stop reconnecting. `is_done`: it needs no more.
+    """`channel`: of its task, while that runs. `is_due`: a task is to be started. `is_done`: it needs no more.
 
-    `rank`: the one that it has; None while it has no place in the job. `had_rank`: in any of its sessions.
+    `rank`: the one that it has; None while it has no place in the job. `had_rank`: in any of its tasks.
     """
 
     slot: Slot
     rank: int | None = None
     had_rank: bool = False
-    session: Session | None = None
-    due: float = math.inf
-    retry_until: float = -math.inf
+    channel: Channel | None = None
+    is_due: bool = False
     reconnects: int = 0
-    prompts: bool = False
     has_joined: bool = False
     is_done: bool = False
-    shown: set[bytes] = field(default_factory=set)
 
     def __str__(self) -> str:
         if self.rank is None:
@@ -82,23 +68,18 @@ class SshWorkers:
     ) -> None:
         self._workers = {slot.rank: _Worker(slot) for slot in slots}
         self._login, self._variables = login, dict(variables)
-        self._timeout, self._join_timeout = timeout, join_timeout
+        self._join_timeout = join_timeout
         self._sinks: Sequence[Sink] = ()
         self._roster = RosterView()  # for `close`, which is called after the job
         self._is_elastic = False
-        self._selector, self._mark = selectors.DefaultSelector(), new_job()
-        try:
-            self._guard = guard.Guard(self._mark)
-        except OSError as error:
-            raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
+        self._connections = Connections(login, timeout, join_timeout)
 
     def fileno(self) -> int:
         """Return a descriptor that is readable when `copy_output` has work."""
-        return self._selector.fileno()
+        return self._connections.selector.fileno()
 
-    def copy_output(self, seconds: float = 0.0) -> None:
-        for key, _ in self._selector.select(seconds):
-            key.data()
+    def copy_output(self) -> None:
+        self._connections.copy_output()
 
     def open(self, supervision: Supervision, out: Sink, err: Sink) -> None:
         """The job starts, perhaps again. Unless it is elastic, it needs all its workers."""
@@ -106,35 +87,31 @@ class SshWorkers:
         for worker in self._workers.values():
             if not self._is_elastic:
                 worker.is_done = False
-            if worker.session is None:
-                worker.due = 0.0
+            if worker.channel is None:
+                worker.is_due = True
         self._reserve_ranks(supervision.remote)
 
     def poll(self, supervision: Supervision, now: float) -> list[Action]:
-        """Start sessions that are due, and act on those that are ready or have ended."""
-        actions: list[Action] = []
+        """Act on the tasks that have ended, and start those that are due."""
         remote = supervision.remote
+        actions = self._give_up(self._connections.poll(now), supervision, now)
         for rank, worker in self._workers.items():
-            is_needed = supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
-            session = worker.session
-            if session is None:
-                if is_needed and now >= worker.due and self._may_log_in(worker):
-                    actions += self._start(worker, supervision, now)
+            channel = worker.channel
+            if channel is None:
                 continue
-            code = session.poll()
-            if code is not None:
-                worker.session, worker.rank = None, remote.give_up(rank)
-                if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
-                    is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
-                else:
-                    is_missed = is_needed and rank not in supervision.finished_ranks
-                if is_missed:
-                    actions += self._ended(worker, session, code, supervision, now)
-                worker.rank = None
-            elif session.has_task:
-                self._follow_join(worker, session, remote)
-            elif is_needed:
-                self._proceed(worker, session, supervision.plan, now)
+            if channel.code is None:
+                self._follow_join(worker, channel, remote)
+                continue
+            worker.channel, worker.rank = None, remote.give_up(rank)
+            if self._is_elastic:  # also while it restarts, since it will not ask for this worker then
+                is_missed = not worker.is_done and (not supervision.is_stopped or supervision.restarts_job)
+            else:
+                is_missed = _is_needed(worker, supervision) and rank not in supervision.finished_ranks
+            if is_missed:
+                actions += self._ended(worker, channel, channel.code, supervision, now)
+            worker.rank = None
+        actions += self._start_due(supervision, now)
+        actions += map(Say, self._connections.take_news())
         self._roster = supervision.roster_before_stop
         remote.expects_more = not all(worker.is_done for worker in self._workers.values())
         self._reserve_ranks(remote)
@@ -161,24 +138,17 @@ class SshWorkers:
         with caught_signals() as caught:
             for sink in self._sinks:
                 sink.interrupted = lambda: bool(caught)
-            sessions = [worker.session for worker in self._workers.values() if worker.session]
             members = [worker for worker in self._workers.values() if self._is_awaited(worker, code)]
-            joined = [worker.session for worker in members if worker.session]
+            joined = [worker.channel for worker in members if worker.channel]
             try:
-                self._wait(joined, Plan.kill_after + HANG_UP if code else math.inf, caught)
-                codes = [shell_code(session.poll() or 0) for session in joined]
+                self._connections.wait(
+                    lambda: bool(caught) or all(channel.code is not None for channel in joined),
+                    Plan.kill_after + HANG_UP if code else math.inf,
+                )
+                codes = [shell_code(channel.code or 0) for channel in joined]
                 code = code or (STOPPED + caught[0] if caught else next(filter(None, codes), 0))
-                for session in sessions:
-                    session.hang_up()
-                self._wait([session for session in sessions if session.has_task], HANG_UP, [])
             finally:
-                guard.end(self._mark, [], patience=0.0)
-                for session in sessions:
-                    session.process.kill()
-                    session.process.wait()
-                    session.poll()
-                self._guard.dismiss()
-                self._selector.close()
+                self._connections.close()
         return code
 
     def _is_awaited(self, worker: _Worker, code: int) -> bool:
@@ -191,50 +161,41 @@ class SshWorkers:
     def _reserve_ranks(self, remote: RemoteWorkers) -> None:
         remote.reserved = {rank for rank, worker in self._workers.items() if not (worker.had_rank or worker.is_done)}
 
-    def _follow_join(self, worker: _Worker, session: Session, remote: RemoteWorkers) -> None:
+    def _follow_join(self, worker: _Worker, channel: Channel, remote: RemoteWorkers) -> None:
         join = remote.started_by_ssh(worker.slot.rank)
         if join is None:
             return
         worker.has_joined, worker.rank = True, join.rank
+        self._connections.joined(worker.slot.destination)
         if join.rank is not None:
             worker.had_rank = True
-            session.rename(Process(Role.WORKER, join.rank))
+            channel.output.rename(Process(Role.WORKER, join.rank))
 
-    def _wait(self, sessions: Sequence[Session], seconds: float, signals: list[int]) -> None:
-        deadline = time.monotonic() + seconds
-        while any(session.poll() is None for session in sessions) and not signals and time.monotonic() < deadline:
-            self.copy_output(TICK)
+    def _start_due(self, supervision: Supervision, now: float) -> list[Action]:
+        """Start the tasks whose hosts are ready, and log in to the other hosts."""
+        plan = supervision.plan
+        unready: dict[str, Output] = {}  # ssh's own output goes under the host's first worker
+        for worker in self._workers.values():
+            if not (worker.is_due and _is_needed(worker, supervision)):
+                continue
+            slot = worker.slot
+            output = Output(Process(Role.WORKER, slot.rank) if plan.prefixed else None, self._sinks)
+            if session := self._connections.ready(slot.destination):
+                worker.channel = session.run(self._task(slot, plan, session.port), output)
+                worker.is_due = worker.has_joined = False
+            else:
+                unready.setdefault(slot.destination, output)
+        return self._give_up(self._connections.connect(unready, plan.public.listen_port, now), supervision, now)
 
-    def _may_log_in(self, worker: _Worker) -> bool:
-        """Limit the logins in progress; only one may use the terminal."""
-        starting = [w.session for w in self._workers.values() if w.session and not w.session.has_task]
-        return len(starting) < AT_ONCE and not (worker.prompts and any(session.prompts for session in starting))
-
-    def _start(self, worker: _Worker, supervision: Supervision, now: float) -> list[Action]:
-        plan, slot = supervision.plan, worker.slot
-        argv = self._login.argv(slot.destination, plan.public.listen_port, worker.prompts)
-        environment = {**os.environ, guard.REMOTE_MARK: self._mark}
-        if not worker.prompts:  # BatchMode does not reach the ssh of a ProxyJump
-            environment["SSH_ASKPASS_REQUIRE"] = "never"
-        try:
-            session = Session(argv, environment, self._login.script, worker.prompts)
-        except OSError as error:
-            return supervision.fail(f"cannot start {slot}: {error}", now)
-        worker.session, worker.due, worker.prompts, worker.has_joined = session, math.inf, False, False
-        session.show(
-            self._selector, Process(Role.WORKER, slot.rank) if plan.prefixed else None, self._sinks, worker.shown
-        )
-        return []
-
-    def _proceed(self, worker: _Worker, session: Session, plan: Plan, now: float) -> None:
-        """Send the task if the host is ready, or end a login that has failed."""
-        limit = self._join_timeout if session.prompts else self._timeout
-        if not session.problem and session.is_ready and (session.port or not self._login.forwards):
-            session.send(self._task(worker.slot, plan, session.port).encode())
-        elif session.problem or now > session.started + limit:
-            late = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
-            session.problem = session.problem or f"{late} within {limit:g} s. --timeout allows more time"
-            session.process.terminate()
+    def _give_up(self, failures: Mapping[str, str], supervision: Supervision, now: float) -> list[Action]:
+        """Fail the workers of the hosts that cannot be reached. `failures`: the causes, by destination."""
+        actions: list[Action] = []
+        for worker in self._workers.values():
+            failure = failures.get(worker.slot.destination)
+            if failure and (worker.is_due or worker.channel) and _is_needed(worker, supervision):
+                state = SlotState.LOST if worker.reconnects else SlotState.JOINING
+                actions += self._fail(worker, supervision, f"cannot start {worker.slot}: {failure}", 1, now, state)
+        return actions
 
     def _task(self, slot: Slot, plan: Plan, port: int) -> Task:
         settings = plan.environment(Process(Role.WORKER, 0), plan.public.dialed_port, os.environ)
@@ -243,13 +204,13 @@ class SshWorkers:
             token=write_token(settings | {ENVIRONMENT["root_uri"]: plan.public.host}), command=list(plan.command),
             rank=slot.rank, local_rank=slot.local_rank, local_workers=slot.local_workers, forwarded_port=port,
             gpus_per_worker=plan.gpus.per_worker, variables=self._variables,
-            defaults={"PYTHONUNBUFFERED": "1", **progress}, silence_limit=self._login.silence_limit,
+            defaults={"PYTHONUNBUFFERED": "1", **progress}, silence_limit=self._login.silence_limit, grace=plan.grace,
         )  # fmt: skip
 
     def _ended(
-        self, worker: _Worker, session: Session, code: int, supervision: Supervision, now: float
+        self, worker: _Worker, channel: Channel, code: int, supervision: Supervision, now: float
     ) -> list[Action]:
-        """ssh has exited although the job needs its worker."""
+        """`join` or ssh has exited although the job needs the worker."""
         slot = worker.slot
         rank = worker.rank if self._is_elastic else slot.rank
         gone: list[Action] = []
@@ -258,32 +219,27 @@ class SshWorkers:
         if self._is_elastic and worker.has_joined and STOPPED < code < SSH_FAILED:
             worker.is_done = True  # a signal on its host has stopped `join`, which has left the job
             return gone
-        if session.has_task and 0 <= code < SSH_FAILED:  # `join` has said why
-            text = f"{worker} failed: {session.last_error.partition(': ')[2] or session.last_error}"
+        if 0 <= code < SSH_FAILED or (code < 0 and not worker.has_joined):
+            said = channel.last_error.partition(": ")[2] or channel.last_error
+            text = f"{worker} failed: {said if code >= 0 else _killed(code)}"
             if code == 1 and not (worker.has_joined or self._login.forwards or supervision.plan.gossip):
                 text += ". Without --host, the traffic goes through ssh"
             had_started = (worker.has_joined or worker.reconnects) and code != WRONG_SETTINGS
             state = SlotState.LOST if had_started else SlotState.JOINING
             return [*gone, *self._fail(worker, supervision, text, code or 1, now, state)]
-        if not worker.has_joined:
-            if session.needs_prompt and not session.prompts and _has_terminal():
-                worker.due, worker.prompts = now, True
-                return []
-            if now < worker.retry_until and not session.needs_prompt:
-                worker.due = now + RETRY
-                return []
-            text = f"cannot start {slot}: {session.problem or self._login.diagnose(slot.destination, code)}"
-            return self._fail(
-                worker, supervision, text, 1, now, SlotState.LOST if worker.reconnects else SlotState.JOINING
-            )
-        text = f"lost the ssh connection to {worker}"
+        if not worker.has_joined:  # nothing is lost yet, and `Logins` limits the attempts
+            worker.is_due = True
+            return []
+        text, remedy = f"lost the ssh connection to {worker}", f"reconnecting for up to {self._join_timeout:g} s"
+        if code < 0:
+            text, remedy = f"lost {worker}: {_killed(code)}", "starting it again"
         if self._is_elastic:
             if rank in supervision.roster.workers(SlotState.LEFT):  # its script may not have saved the model
                 return self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LEFT)
         elif worker.reconnects >= supervision.plan.restarts:
             return [*gone, *self._fail(worker, supervision, text, SSH_FAILED, now, SlotState.LOST)]
-        worker.reconnects, worker.due, worker.retry_until = worker.reconnects + 1, now, now + self._join_timeout
-        return [*gone, Say(f"{text}; reconnecting for up to {self._join_timeout:g} s")]
+        worker.reconnects, worker.is_due = worker.reconnects + 1, True
+        return [*gone, Say(f"{text}; {remedy}")]
 
     def _fail(
         self, worker: _Worker, supervision: Supervision, text: str, code: int, now: float, state: str | None
@@ -309,8 +265,9 @@ class SshWorkers:
         return actions
 
 
-def _has_terminal() -> bool:
-    """Return whether a user can answer a prompt: this process is in the foreground of a terminal."""
-    with suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
-        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    return False
+def _is_needed(worker: _Worker, supervision: Supervision) -> bool:
+    return supervision.phase in (Phase.RUNNING, Phase.DRAINING) and not worker.is_done
+
+
+def _killed(code: int) -> str:
+    return f"its `join` was killed by signal {-code}"

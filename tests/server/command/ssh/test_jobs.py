@@ -104,7 +104,7 @@ def test_a_job_runs_through_ssh_alone_with_unchanged_arguments_and_no_secret_in_
     for _ in range(4):
         launcher.expect(r"^worker \d \| \(")
     command_lines = "\n".join(line for machine in range(3) for line in machines.processes(machine).values())
-    assert command_lines.count("ssh.remote") == 3
+    assert (command_lines.count("ssh.remote "), command_lines.count("ssh.remote_join ")) == (2, 3)
     assert SECRET not in command_lines and "gradkv3_" not in command_lines
     for machine in range(3):
         exposed = {local for local, _ in sockets(machines, machine, "-l") if not local.startswith("127.0.0.1:")}
@@ -252,15 +252,15 @@ def test_hosts_start_an_elastic_job_that_others_join_and_that_outlasts_them(mach
     joiner.expect("waiting as a spare")
     launcher.expect(r"worker 1 \| step .* with 0 1[.]")
 
-    def signal_join(machine, number):
-        (pid,) = (pid for pid, line in machines.processes(machine).items() if line.rstrip().endswith("ssh.remote"))
+    def send_signal(machine, module, number):
+        (pid,) = (pid for pid, line in machines.processes(machine).items() if line.rstrip().endswith(module))
         os.kill(pid, number)
 
-    signal_join(2, signal.SIGKILL)  # as in a crash of that host. The spare is faster than a new login
+    send_signal(2, "ssh.remote", signal.SIGKILL)  # as in a crash of that host. The spare is faster than a new login
     launcher.expect("lost the ssh connection to worker 1 on c; reconnecting")
     launcher.expect("waiting as a spare")
     joiner.expect("with 0 1[.]")
-    signal_join(1, signal.SIGTERM)  # a pre-emption, which makes room for the other host
+    send_signal(1, "ssh.remote_join", signal.SIGTERM)  # a pre-emption, which makes room for the other host
     launcher.expect(r"worker 0 on \S+ has joined")
     launcher.expect(r"worker 0 \| begins at")
     launcher.expect(r"worker 0 \| step .* with 0 1[.]")

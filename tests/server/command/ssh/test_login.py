@@ -8,7 +8,7 @@ from dataclasses import replace
 from kvstore.network.messages import JoinHeartbeat
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.remote_workers import RemoteWorkers
-from kvstore.server.launch.ssh.login import Login
+from kvstore.server.launch.ssh.login import LOGGED_IN, Login
 from kvstore.server.launch.ssh.options import tunnels
 
 LOGIN = Login(python=sys.executable, directory="/", silence_limit=37.0)
@@ -54,7 +54,7 @@ def test_the_script_takes_paths_literally_except_for_the_home_directory(tmp_path
     python.chmod(0o755)
     script = replace(LOGIN, python=str(python), directory=f"~/{name}", python_path=name).script
     printed = subprocess.check_output(["sh"], input=script, text=True, env={**os.environ, "HOME": str(tmp_path)})
-    assert printed == f"{tmp_path / name}|{name}|-m|kvstore.server.launch.ssh.remote|"
+    assert printed == f"{LOGGED_IN}\n{tmp_path / name}|{name}|-m|kvstore.server.launch.ssh.remote|"
 
 
 def test_traffic_goes_through_ssh_unless_the_hosts_connect_directly():

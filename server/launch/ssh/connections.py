@@ -1,0 +1,164 @@
+"""Keeps one ssh `Session` for each host until the launch is over, on the decisions of `Logins`."""
+
+from __future__ import annotations
+
+import os
+import selectors
+import termios
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from kvstore.errors import KVStoreError
+from kvstore.launchers import guard
+from kvstore.server.launch.children import TICK
+from kvstore.server.launch.plan import new_job
+from kvstore.server.launch.ssh.attempts import Cause, Logins, cause_of
+from kvstore.server.launch.ssh.login import SSH_FAILED, Login
+from kvstore.server.launch.ssh.session import Output, Session
+
+HANG_UP = 3.0  # seconds for ssh to exit after its input was closed
+_TERMINAL = Path("/dev/tty")
+
+
+class Connections:
+    """The ssh processes of a launch. Hosts are known by their destination.
+
+    timeout, join_timeout: seconds for a login; seconds for prompts and for reconnecting.
+    """
+
+    def __init__(self, login: Login, timeout: float, join_timeout: float) -> None:
+        self._login, self._logins = login, Logins(timeout, join_timeout)
+        self._timeout, self._join_timeout = timeout, join_timeout
+        self._sessions: dict[str, Session] = {}
+        self._shown: defaultdict[str, set[bytes]] = defaultdict(set)
+        self._terminal_modes: list[Any] | None = None  # from before a login that may still be prompting
+        self._news: list[str] = []
+        self.selector, self._mark = selectors.DefaultSelector(), new_job()
+        try:
+            self._guard = guard.Guard(self._mark)
+        except OSError as error:
+            raise KVStoreError(f"cannot start the launcher's guard process: {error}") from error
+
+    def copy_output(self, seconds: float = 0.0) -> None:
+        for key, _ in self.selector.select(seconds):
+            key.data()
+
+    def ready(self, host: str) -> Session | None:
+        """Return the host's session, if it can run tasks."""
+        session = self._sessions.get(host)
+        if session and not session.problem and session.is_ready and (session.port or not self._login.forwards):
+            return session
+        return None
+
+    def joined(self, host: str) -> None:
+        """A worker has joined through the host's session."""
+        self._logins.joined(host)
+
+    def take_news(self) -> list[str]:
+        """Return the lines for the user since the last call."""
+        news, self._news = self._news, []
+        return news
+
+    def poll(self, now: float) -> dict[str, str]:
+        """Follow the sessions. Return the hosts that are given up, with the cause and the remedy."""
+        failures = {}
+        for host, session in list(self._sessions.items()):
+            code = session.poll()
+            attempts = self._logins.attempts.get(host)
+            if attempts and attempts.is_in_progress and session.is_logged_in:
+                self._logins.logged_in(host)
+                if session.prompts:
+                    self._terminal_modes = None
+            if code is not None:
+                del self._sessions[host]
+                if attempts and (failure := self._failed(host, session, code, now)):
+                    failures[host] = failure
+            elif not self.ready(host):
+                self._end_if_hopeless(session, now)
+        return failures
+
+    def connect(self, hosts: Mapping[str, Output], port: int, now: float) -> dict[str, str]:
+        """Log in to those of `hosts` whose turn it is. `port`: that of the gateway. Returns as `poll` does."""
+        waiting = [host for host in hosts if host not in self._sessions]
+        if not waiting:
+            return {}
+        failures, modes = {}, _terminal_modes()
+        for host in self._logins.start(waiting, now, has_terminal=modes is not None):
+            prompts = self._logins.attempts[host].prompts
+            environment = {**os.environ, guard.REMOTE_MARK: self._mark}
+            if prompts:
+                self._terminal_modes = self._terminal_modes or modes
+            else:  # BatchMode does not reach the ssh of a ProxyJump
+                environment["SSH_ASKPASS_REQUIRE"] = "never"
+            try:
+                session = Session(self._login.argv(host, port, prompts), environment, self._login.script, prompts)
+            except OSError as error:
+                if not self._logins.failed(host, Cause.OTHER, now, has_terminal=False):
+                    failures[host] = str(error)
+            else:
+                session.show(self.selector, hosts[host], self._shown[host])
+                self._sessions[host] = session
+        return failures
+
+    def wait(self, is_over: Callable[[], bool], seconds: float) -> None:
+        """Copy output until `is_over`, for at most so many seconds."""
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            for session in self._sessions.values():
+                session.poll()
+            if is_over():
+                return
+            self.copy_output(TICK)
+
+    def close(self) -> None:
+        """End all sessions, and with them what still runs on the hosts."""
+        sessions = self._sessions.values()
+        try:
+            for session in sessions:
+                session.hang_up()
+            self.wait(lambda: all(one.poll() is not None for one in sessions if one.has_task), HANG_UP)
+        finally:
+            guard.end(self._mark, [], patience=0.0)
+            for session in sessions:
+                session.process.kill()
+                session.process.wait()
+                session.poll()
+            self._guard.dismiss()
+            self.selector.close()
+            if self._terminal_modes and _terminal_modes():  # ssh leaves the echo off if it is killed at a prompt
+                with suppress(OSError, termios.error), _TERMINAL.open("rb", buffering=0) as terminal:
+                    termios.tcsetattr(terminal, termios.TCSANOW, self._terminal_modes)
+
+    def _end_if_hopeless(self, session: Session, now: float) -> None:
+        limit = self._join_timeout if session.prompts else self._timeout
+        if not session.problem and now > session.started + limit:
+            late = "ssh reported no forwarded port" if session.is_ready else "it did not respond"
+            session.problem = f"{late} within {limit:g} s. --timeout allows more time"
+        if session.problem:
+            session.process.kill()
+
+    def _failed(self, host: str, session: Session, code: int, now: float) -> str:
+        """ssh has exited before a worker has joined. Return the cause and the remedy; '' if it is tried again."""
+        attempts = self._logins.attempts[host]
+        cause, line = cause_of(session.errors)
+        if session.problem or 0 <= code < SSH_FAILED:
+            cause = Cause.OTHER
+        elif session.is_logged_in:  # an earlier line may tell of a mistyped password
+            cause, line = Cause.DROPPED, cause_of(list(session.errors)[-1:])[1]
+        if self._logins.failed(host, cause, now, has_terminal=_terminal_modes() is not None):
+            if cause is Cause.DROPPED and attempts.failures == 1:
+                self._news.append(f"{host} dropped the ssh connection; retrying for up to {attempts.patience:g} s")
+            return ""
+        return session.problem or self._login.diagnose(host, code, cause, line, attempts)
+
+
+def _terminal_modes() -> list[Any] | None:
+    """Return None unless a user can answer a prompt: this process is in the foreground of a terminal."""
+    with suppress(OSError, termios.error), _TERMINAL.open("rb", buffering=0) as terminal:
+        if os.tcgetpgrp(terminal.fileno()) == os.getpgrp():
+            return termios.tcgetattr(terminal)
+    return None

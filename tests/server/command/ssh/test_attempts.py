@@ -1,0 +1,127 @@
+"""When the launcher logs in, prompts and retries, on simulated time."""
+
+import random
+
+import pytest
+
+from kvstore.server.launch.ssh.attempts import AT_ONCE, Cause, Logins, cause_of
+
+PROXY_CLOSED = [
+    "kex_exchange_identification: Connection closed by remote host",
+    "Connection closed by UNKNOWN port 65535",
+]
+HOSTS = [f"gpu{number}" for number in range(20)]
+
+
+@pytest.mark.parametrize(
+    ("errors", "cause"),
+    [
+        (["kex_exchange_identification: read: Connection reset by peer\r"], Cause.DROPPED),
+        (["ssh_exchange_identification: Connection closed by remote host"], Cause.DROPPED),
+        (["Welcome!", "Connection closed by 192.0.2.1 port 22"], Cause.DROPPED),
+        (["ssh: connect to host a port 22: Connection reset by peer"], Cause.DROPPED),
+        (["Connection timed out during banner exchange"], Cause.DROPPED),
+        (PROXY_CLOSED, Cause.DROPPED),
+        (["me@a: Permission denied (publickey,password)."], Cause.NEEDS_PROMPT),
+        (["Permission denied, please try again.", "Connection closed by 192.0.2.1 port 22"], Cause.NEEDS_PROMPT),
+        (["me@jump: Permission denied (publickey).", *PROXY_CLOSED], Cause.NEEDS_PROMPT),
+        (["Host key verification failed.", *PROXY_CLOSED], Cause.NEEDS_PROMPT),
+        (["Received disconnect from a port 22:2: Too many authentication failures", *PROXY_CLOSED], Cause.REJECTED),
+        (["ssh: Could not resolve hostname a: Name or service not known", *PROXY_CLOSED], Cause.UNREACHABLE),
+        (["ssh: connect to host a port 22: Connection refused"], Cause.UNREACHABLE),
+        (["stdio forwarding failed", *PROXY_CLOSED], Cause.UNREACHABLE),
+        (["/home/me/.ssh/config: line 3: Bad configuration option: prot"], Cause.OTHER),
+        ([], Cause.OTHER),
+    ],
+)
+def test_the_cause_is_read_from_the_words_of_ssh(errors, cause):
+    assert cause_of(errors)[0] is cause
+
+
+def log_in_to_all(logins, locked, order):
+    """Finish the logins in random order. Return the hosts of the failed ones, and the most that ran at once."""
+    waiting, running, failed, most = list(HOSTS), [], [], 0
+    while waiting or running:
+        for host in logins.start(waiting, 0.0, has_terminal=True):
+            waiting.remove(host)
+            running.append(host)
+        assert sum(logins.attempts[host].prompts for host in running) <= 1
+        most = max(most, len(running))
+        host = running.pop(order.randrange(len(running)))
+        if host in locked and not logins.attempts[host].prompts:
+            assert logins.failed(host, Cause.NEEDS_PROMPT, 0.0, has_terminal=True)
+            failed.append(host)
+            waiting.append(host)
+        else:
+            logins.logged_in(host)
+            logins.joined(host)
+    return failed, most
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_whichever_hosts_need_a_prompt_at_most_two_logins_fail_and_none_when_all_reconnect(seed):
+    order, logins = random.Random(seed), Logins(60.0, 900.0)
+    locked = order.sample(HOSTS, order.randint(1, len(HOSTS)))
+    failed, _ = log_in_to_all(logins, locked, order)
+    assert len(failed) == len(set(failed)) <= 2
+    assert log_in_to_all(logins, locked, order)[0] == []
+
+
+def test_if_all_hosts_need_a_prompt_one_login_fails():
+    assert log_in_to_all(Logins(60.0, 900.0), HOSTS, random.Random(0)) == (["gpu0"], 1)
+
+
+def test_hosts_that_needed_no_prompt_reconnect_in_parallel():
+    logins = Logins(60.0, 900.0)
+    assert [log_in_to_all(logins, [], random.Random(0)) for _ in range(2)] == [([], 2), ([], AT_ONCE)]
+
+
+def times_of_attempts(logins, cause, has_terminal=False, start=0):
+    times = []
+    for tick in range(2 * start, 2 * (start + 2000)):
+        if logins.start(["a"], tick / 2, has_terminal):
+            times.append(tick / 2 - start)
+            if not logins.failed("a", cause, tick / 2, has_terminal):
+                return times
+    raise AssertionError("it never gives up")
+
+
+def test_a_dropped_login_is_retried_with_backoff_until_the_timeout():
+    assert times_of_attempts(Logins(30.0, 900.0), Cause.DROPPED) == [0, 0.5, 1.5, 3.5, 7.5, 15.5, 23.5, 30]
+
+
+@pytest.mark.parametrize("cause", [cause for cause in Cause if cause is not Cause.DROPPED])
+def test_any_other_failure_of_a_first_login_is_final(cause):
+    assert times_of_attempts(Logins(30.0, 900.0), cause) == [0]
+
+
+def test_a_wrong_answer_to_a_prompt_is_final():
+    assert len(times_of_attempts(Logins(30.0, 900.0), Cause.NEEDS_PROMPT, has_terminal=True)) == 2
+
+
+@pytest.mark.parametrize("cause", Cause)
+def test_a_reconnection_waits_for_a_reboot_but_repeats_no_denied_login(cause):
+    logins = Logins(30.0, 900.0)
+    logins.start(["a"], 0.0, has_terminal=False)
+    logins.logged_in("a")
+    logins.joined("a")
+    last = times_of_attempts(logins, cause, start=5000)[-1]
+    assert last == (0 if cause in (Cause.NEEDS_PROMPT, Cause.REJECTED) else 900)
+
+
+def test_a_host_that_drops_every_connection_right_after_the_login_is_given_up():
+    logins = Logins(30.0, 900.0)
+    retries = []
+    for now in (0.0, 20.0, 40.0):
+        assert logins.start(["a"], now, has_terminal=False) == ["a"]
+        logins.logged_in("a")
+        retries.append(logins.failed("a", Cause.DROPPED, now, has_terminal=False))
+    assert retries == [True, True, False]
+
+
+def test_waiting_for_its_turn_does_not_use_up_a_hosts_time():
+    logins = Logins(30.0, 900.0)
+    assert logins.start(["a", "b"], 0.0, has_terminal=False) == ["a"]
+    logins.logged_in("a")
+    assert logins.start(["b"], 100.0, has_terminal=False) == ["b"]
+    assert logins.failed("b", Cause.DROPPED, 101.0, has_terminal=False)
