@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -18,19 +18,27 @@ AT_ONCE = 8
 UNTRIED_AT_ONCE = 2
 """The same, for hosts that have not had a login yet. The very first login runs alone."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 8.0  # seconds between attempts; each pause is twice the last
+PROXY_PAUSE = 15.0
+"""The pause after `PROXY_CLOSED`. It is longer than sshd's penalty for `UNTRIED_AT_ONCE` failed logins."""
 
 
 class Cause(Enum):
     """Why a login failed, with ssh's words for it.
 
     The first that matches counts, because the failure of a jump host is followed by the words for a dropped connection.
+    `PROXY_CLOSED` may be a dropped connection, or a failed login at a jump host that has `LogLevel QUIET`.
     """
 
     NEEDS_PROMPT = r"Permission denied( \(|, please)|Host key verification failed"
     REJECTED = r"Too many authentication failures"
     UNREACHABLE = r"Could not resolve hostname|connect to host .*: (?!Connection reset)|stdio forwarding failed"
+    PROXY_CLOSED = r"Connection closed by UNKNOWN port 65535"
     DROPPED = r"exchange_identification|banner exchange|Connection (closed|reset)|closed by remote host|Broken pipe"
     OTHER = r"\S"
+
+    @property
+    def is_drop(self) -> bool:
+        return self in (Cause.PROXY_CLOSED, Cause.DROPPED)
 
 
 def cause_of(errors: Sequence[str]) -> tuple[Cause, str]:
@@ -50,8 +58,8 @@ class Attempts:
     """
 
     patience: float
-    deadline: float
     due: float
+    deadline: float = math.inf
     prompts: bool = False
     is_in_progress: bool = False
     failures: int = 0
@@ -71,16 +79,16 @@ class Logins:
         self._had_worker: set[str] = set()
         self._needed_prompt: set[str] = set()
 
-    def start(self, hosts: Iterable[str], now: float, has_terminal: bool) -> list[str]:
+    def start(self, hosts: Collection[str], now: float, has_terminal: bool) -> list[str]:
         """Return those of `hosts` to log in to now. `hosts`: all that need a connection and have none."""
-        waiting = {}
         for host in hosts:
             patience = self._join_timeout if host in self._had_worker else self._timeout
-            waiting[host] = self.attempts.setdefault(host, Attempts(patience, deadline=math.inf, due=now))
+            self.attempts.setdefault(host, Attempts(patience, due=now))
         started = []
-        for host, attempts in sorted(waiting.items(), key=lambda item: item[1].due):
+        for host in sorted(hosts, key=lambda host: self.attempts[host].due):
+            attempts = self.attempts[host]
             prompts = has_terminal and self._may_need_prompt(host)
-            if now >= attempts.due and self._has_room(host, prompts):
+            if now >= attempts.due and self._has_room(host, prompts, hosts):
                 attempts.prompts, attempts.is_in_progress = prompts, True
                 attempts.deadline = min(attempts.deadline, now + attempts.patience)  # waiting in line is not counted
                 started.append(host)
@@ -101,15 +109,16 @@ class Logins:
         """The connection has ended before a worker has joined through it. Return whether to try again."""
         attempts = self.attempts[host]
         attempts.is_in_progress = False
-        if cause is Cause.NEEDS_PROMPT and has_terminal and not attempts.prompts:
+        if cause in (Cause.NEEDS_PROMPT, Cause.PROXY_CLOSED) and has_terminal and not attempts.prompts:
             self._needed_prompt.add(host)
             return True
-        attempts.due = min(now + attempts.pause, attempts.deadline)
+        pause = PROXY_PAUSE if cause is Cause.PROXY_CLOSED else attempts.pause
+        attempts.due = min(now + pause, attempts.deadline)
         attempts.pause = min(2 * attempts.pause, LONGEST_PAUSE)
         attempts.failures += 1
         is_denied = cause in (Cause.NEEDS_PROMPT, Cause.REJECTED)
         may_be_rebooting = host in self._had_worker and not is_denied
-        if (cause is Cause.DROPPED or may_be_rebooting) and now < attempts.deadline:
+        if (cause.is_drop or may_be_rebooting) and now < attempts.deadline:
             return True
         del self.attempts[host]
         return False
@@ -119,13 +128,14 @@ class Logins:
             return True
         return self._had_terminal.get(host, bool(self._needed_prompt))
 
-    def _has_room(self, host: str, prompts: bool) -> bool:
-        running = {name: attempts for name, attempts in self.attempts.items() if attempts.is_in_progress}
+    def _has_room(self, host: str, prompts: bool, waiting: Collection[str]) -> bool:
+        running = [name for name, attempts in self.attempts.items() if attempts.is_in_progress]
         if len(running) >= AT_ONCE:
             return False
         if prompts:
-            return not any(attempts.prompts for attempts in running.values())
-        if host in self._had_terminal:
+            return not any(self.attempts[name].prompts for name in running)
+        pausing = [name for name in waiting if self.attempts[name].failures]  # these keep their turn
+        if host in self._had_terminal or host in pausing:
             return True
-        untried = running.keys() - self._had_terminal.keys()
+        untried = {*running, *pausing} - self._had_terminal.keys()
         return len(untried) < (UNTRIED_AT_ONCE if self._had_terminal else 1)

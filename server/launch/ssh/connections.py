@@ -150,7 +150,7 @@ class Connections:
         elif session.is_logged_in:  # an earlier line may tell of a mistyped password
             cause, line = Cause.DROPPED, cause_of(list(session.errors)[-1:])[1]
         if self._logins.failed(host, cause, now, has_terminal=_terminal_modes() is not None):
-            if cause is Cause.DROPPED and attempts.failures == 1:
+            if cause.is_drop and attempts.failures == 1:
                 self._news.append(f"{host} dropped the ssh connection; retrying for up to {attempts.patience:g} s")
             return ""
         return session.problem or self._login.diagnose(host, code, cause, line, attempts)

@@ -102,7 +102,9 @@ class Login:
         if code == NO_PYTHON:
             return f"it has no {self.python}. {install}"
         said = f" ({line})" if line else ""
-        if cause is Cause.DROPPED:
+        if cause is Cause.PROXY_CLOSED:
+            said = " behind its jump host or ProxyCommand, which may itself have failed"
+        if cause.is_drop:
             return (
                 f"its ssh connection was dropped {counted(attempts.failures, 'time')} during the login{said}. sshd "
                 "does that while too many logins are pending (MaxStartups), and after failed logins from this address "

@@ -21,7 +21,7 @@ HOSTS = [f"gpu{number}" for number in range(20)]
         (["Welcome!", "Connection closed by 192.0.2.1 port 22"], Cause.DROPPED),
         (["ssh: connect to host a port 22: Connection reset by peer"], Cause.DROPPED),
         (["Connection timed out during banner exchange"], Cause.DROPPED),
-        (PROXY_CLOSED, Cause.DROPPED),
+        (PROXY_CLOSED, Cause.PROXY_CLOSED),
         (["me@a: Permission denied (publickey,password)."], Cause.NEEDS_PROMPT),
         (["Permission denied, please try again.", "Connection closed by 192.0.2.1 port 22"], Cause.NEEDS_PROMPT),
         (["me@jump: Permission denied (publickey).", *PROXY_CLOSED], Cause.NEEDS_PROMPT),
@@ -90,9 +90,21 @@ def test_a_dropped_login_is_retried_with_backoff_until_the_timeout():
     assert times_of_attempts(Logins(30.0, 900.0), Cause.DROPPED) == [0, 0.5, 1.5, 3.5, 7.5, 15.5, 23.5, 30]
 
 
-@pytest.mark.parametrize("cause", [cause for cause in Cause if cause is not Cause.DROPPED])
+@pytest.mark.parametrize("cause", [cause for cause in Cause if not cause.is_drop])
 def test_any_other_failure_of_a_first_login_is_final(cause):
     assert times_of_attempts(Logins(30.0, 900.0), cause) == [0]
+
+
+def test_a_proxy_that_closes_without_a_word_gets_the_terminal_and_then_long_pauses():
+    times = times_of_attempts(Logins(30.0, 900.0), Cause.PROXY_CLOSED, has_terminal=True)
+    assert times == [0, 0.5, 15.5, 30]
+
+
+def test_no_other_host_is_tried_while_the_first_pauses():
+    logins = Logins(30.0, 900.0)
+    assert logins.start(HOSTS, 0.0, has_terminal=False) == ["gpu0"]
+    assert logins.failed("gpu0", Cause.PROXY_CLOSED, 0.0, has_terminal=False)
+    assert [logins.start(HOSTS, now, has_terminal=False) for now in (1.0, 15.0)] == [[], ["gpu0"]]
 
 
 def test_a_wrong_answer_to_a_prompt_is_final():

@@ -131,6 +131,7 @@ class Terminal:
             has_exited = self.process.poll() is not None
             if select.select([self.ours], [], [], 0.05)[0]:
                 self.shown += os.read(self.ours, 1 << 16).decode(errors="replace")
+                self.shown = self.shown.replace("\r\n  ", " ")  # the launcher wraps its messages
                 return True
             if has_exited:
                 break
@@ -142,8 +143,8 @@ def server(request, tmp_path_factory):
     path = PATHS[getattr(request, "param", list(PATHS)[-1])]
     if path == PATHS["system"] and shutil.which("sshd", path=path) is None:
         pytest.skip("OpenSSH's server is not installed: apt-get install openssh-server")
-    if os.getuid() == 0:  # sshd then needs this empty directory, which its service unit would create
-        Path("/run/sshd").mkdir(mode=0o755, exist_ok=True)
+    if os.getuid() == 0:  # sshd then needs an empty directory, which its service unit would create
+        Path("/run/sshd" if path == PATHS["system"] else "/var/empty").mkdir(mode=0o755, exist_ok=True)
     with reserved_port() as port, Commands() as commands:
         yield Server(path, tmp_path_factory.mktemp("ssh"), port, commands)
 
