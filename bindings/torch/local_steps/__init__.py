@@ -20,6 +20,7 @@ its shard.
 | `gathered` | shows the leader's worker whole tensors of a sharded model |
 | `process_edits` | observes the optimizers, and finds edits of this process's tensors |
 | `edit_observer` | reports loaded weights to the worker, and equalizes edited frozen parameters |
+| `round_check` | stops a job whose optimizer undoes its rounds |
 | `round_facts` | the small table that each round carries |
 | `checkpoint_check` | warns if some replicas have not saved their part of a checkpoint |
 | `collectives` | warns of a script's frequent collectives between replicas |

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
@@ -21,6 +21,7 @@ from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_jo
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.samples import Samples
 from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, check_loader, check_schedulers
@@ -31,6 +32,8 @@ from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
 from kvstore.bindings.torch.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.store import Compression, Store
+from kvstore.bindings.torch.weight_copies.copies import WeightCopies
+from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.launchers.process_group import rank_and_size
@@ -97,6 +100,7 @@ class LocalSteps:
         exclude: Exclude = None,
         sync_frozen: bool | None = True,
         detect_edits: bool = True,
+        weight_copies: Names = None,
     ) -> None:
         """Args:
             model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
@@ -117,6 +121,9 @@ class LocalSteps:
                 of periodic checkpoints. It is for a base model that every rank has loaded. None means the value of
                 `group_spans_replicas`.
             detect_edits: False saves two reads of the weights in each step. Then call `set_weights` after loading.
+            weight_copies: tensors in which the optimizer keeps weights of its own, so that they follow each round:
+                names of entries in its state, or a mapping from parameters or their names to tensors, or a sequence of
+                both. Master weights of a wider dtype and Schedule-Free's `z` need no name. () says that there are none.
 
         Raises:
             ConfigError: the model would still communicate between replicas in every step.
@@ -135,11 +142,12 @@ class LocalSteps:
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)
-        self._optimizers = InnerOptimizers(optimizer)
         if ddp is None and optimizer is not None and contained_in(model):
             # A script without `optimizer` may be older than `add_ddp`, so its later wrappers are still searched for.
             ddp = ()
         self._parameters, self._wrappers, ddps = parameters_of(model, exclude, ddp)
+        self._copies = WeightCopies(self._parameters, weight_copies)
+        self._optimizers = InnerOptimizers(optimizer, self._copies)
         self._layout = layout = Layout(self._parameters, ddps, kvstore, replica_size)
         check_left_alone(self._parameters, ddps)
         layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
@@ -157,10 +165,12 @@ class LocalSteps:
         self._delay, self._balance = delay, balance
         self._has_deadline = round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
-        with self._link.call():
+        with self._copies.following(at_start=True), self._link.call():
             if layout.store is not None:
                 parameters = self._link.worker_parameters
                 self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, sync_frozen)
+        self._copies.align()
+        self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, fragments)
         self._link.observe(self._optimizers, detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)
@@ -168,6 +178,8 @@ class LocalSteps:
         if layout.replica.size > 1:
             name = kvstore if isinstance(kvstore, str) else "dist_sync"
             self._view = StoreView(layout, self._link, name, self._after_store_load)
+        else:  # the script gets the store itself, whose `load` bypasses this class
+            self.kvstore.checkpoints.after_load(self._after_new_weights)
         self._unwanted_resume = not auto_resume and bool(self.kvstore.joined_at)
 
     @staticmethod
@@ -243,7 +255,8 @@ class LocalSteps:
             ParameterError: one is not a `torch.optim.Optimizer`, or a framework's wrapper of one.
         """
         self._link.check_open()
-        self._optimizers.add(optimizers)
+        if self._optimizers.add(optimizers):
+            self._copies.align()
 
     def add_ddp(self, wrapper: nn.Module) -> None:
         """Give a DDP wrapper of the model that was created later, and narrow it. Every rank calls it.
@@ -261,8 +274,10 @@ class LocalSteps:
         It takes any object with `state_dict` and `load_state_dict`, and loads its state in a resumed job and on a
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
+        self._optimizers.follow_copies(stateful_objects)
         with self.schedules.registering(stateful_objects):
             self._checkpoints.register(stateful_objects)
+        self._copies.align()
 
     keep = register_state
 
@@ -351,8 +366,8 @@ class LocalSteps:
         """Call it after each optimizer step, also one that a GradScaler skipped. Every `sync_every`th call is a round.
 
         Raises:
-            ConfigError: frozen parameters were changed on some ranks only. Otherwise as `kvstore.LocalSteps.step`, in
-                all processes of the replica.
+            ConfigError: frozen parameters were changed on some ranks only, or the optimizer has undone the first round;
+                see `weight_copies`. Otherwise as `kvstore.LocalSteps.step`, in all processes of the replica.
         """
         if self._unwanted_resume:
             raise ConfigError(
@@ -360,7 +375,15 @@ class LocalSteps:
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
-        self._steps.step()
+        is_round = self._link.syncs_next
+        self._copies.count_step(is_round)
+        self._round_check.before_step()
+        if is_round:
+            with self._copies.in_train_mode(), self._writing_weights():
+                self._steps.step()
+        else:
+            self._steps.step()
+        self._round_check.after_step()
 
     def finish(self) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
@@ -369,13 +392,17 @@ class LocalSteps:
         `kvstore.LocalSteps.finish`. Raises as `step`.
         """
         self._refresh()
-        self._steps.finish()
+        with self._writing_weights():
+            self._steps.finish()
+        if len(self._link.status.workers) > 1:
+            self._copies.reset()  # an optimizer may compute the final model from them
 
     def restart(self, steps: int = 0) -> None:
         """Begin a new training run at this step count, from rank 0's weights and buffers and a new outer optimizer."""
         steps = convert_value(steps, Annotated[int, Meta(ge=0)], "steps", "LocalSteps.restart")
         self._refresh()
-        with self._link.call() as worker:
+        self._round_check.after_load()
+        with self._writing_weights(), self._link.call() as worker:
             if worker is not None:
                 worker.restart(steps)
                 self._link.edits.after_load()
@@ -408,6 +435,7 @@ class LocalSteps:
             if worker is not None:
                 worker.set_weights(worker.trained_names)
                 self._link.edits.after_load()
+        self._after_new_weights()
 
     def rebind(self, model: Source) -> None:
         """Train this module, or these parameters, from now on. Every rank calls it between the same two steps."""
@@ -429,6 +457,7 @@ class LocalSteps:
             CheckpointError: in all processes of the replica, if one cannot write.
         """
         self._refresh()
+        self._optimizers.follow_copies(stateful_objects)
         self._checkpoints.writer(stateful_objects).save(Path(directory), strict)
 
     def load_checkpoint(self, directory: str | PathLike[str], *stateful_objects: Any, strict: bool = True) -> None:
@@ -441,10 +470,12 @@ class LocalSteps:
             CheckpointError: in all processes, if a file is missing, damaged or does not fit.
         """
         self._refresh()
+        self._optimizers.follow_copies(stateful_objects)
         reader = self._checkpoints.reader(stateful_objects)
         self._parameters.count_as_trained(reader.read(Path(directory), strict))  # the script may have frozen some again
         self._refresh()
-        reader.restore()
+        with self._copies.loading():
+            reader.restore()
         self._after_load()
 
     def checkpoint_dict(self, *stateful_objects: Any) -> dict[str, Any]:
@@ -453,6 +484,7 @@ class LocalSteps:
         Every process calls it. It is complete only on rank 0, to which all processes send their state uncompressed.
         """
         self._refresh()
+        self._optimizers.follow_copies(stateful_objects)
         return self._checkpoints.writer(stateful_objects).as_dict()
 
     def load_checkpoint_dict(self, state: Mapping[str, Any], *stateful_objects: Any, strict: bool = True) -> None:
@@ -483,12 +515,25 @@ class LocalSteps:
         reshard(self._parameters.source if model is None else model)
         change = self._parameters.refresh(model)
         if change is not None:
-            with self._link.call() as worker:
+            with self._writing_weights(), self._link.call() as worker:
                 if worker is not None:
                     worker.rebind(change)
                     self._link.edits.after_rebind(change)
         if self._layout.narrow_new_wrappers(self._parameters, self._wrappers):
             check_late_wrapper(self._parameters, self._wrappers.of(self._parameters))
+
+    @contextlib.contextmanager
+    def _writing_weights(self) -> Iterator[None]:
+        """Enclose a call that may change the weights, so that the optimizers' copies of them follow."""
+        times_left_out = self.times_left_out
+        with self._copies.following():
+            yield
+        if self.times_left_out > times_left_out:
+            self._copies.reset()
+
+    def _after_new_weights(self, *_: object) -> None:
+        self._copies.align(weights_are_new=True)
+        self._round_check.after_load()
 
     def _after_store_load(self) -> None:
         self._checkpoints.after_store_load()
@@ -498,6 +543,7 @@ class LocalSteps:
         with self._link.call() as worker:  # also gives the followers the loaded weights
             if worker is not None:
                 self._link.edits.after_load()
+        self._after_new_weights()
         self._steps.after_load()
         self._unwanted_resume = False
         if self._view is not None:

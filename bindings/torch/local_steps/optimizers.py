@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
+from contextlib import suppress
+from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.compat import discovery
+from kvstore.errors import ParameterError
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -16,24 +20,47 @@ class InnerOptimizers:
     """Holds the given optimizers weakly, so that one which the script has replaced frees its state.
 
     `are_given` is False for a script that has passed none. All optimizers of the process then count.
+    `copies` gets those that are given or registered, and else those that step the model.
     """
 
-    def __init__(self, given: Optimizer | Iterable[Optimizer] | None) -> None:
+    def __init__(self, given: Optimizer | Iterable[Optimizer] | None, copies: WeightCopies) -> None:
         """Raises ParameterError if one is not an optimizer."""
         self.are_given = False
+        self.copies = copies
         self._given: WeakSet[Optimizer] = WeakSet()
         self._hooks: StepHooks | None = None
         self._global_hooks: discovery.AllOptimizerHooks | None = None
-        if isinstance(given, Iterable):
+        self._hooks_for_copies: discovery.AllOptimizerHooks | None = None
+        if given is None:
+            self._hooks_for_copies = discovery.AllOptimizerHooks(StepHooks(copies))
+        elif isinstance(given, Iterable):
             self.add(given)
-        elif given is not None:
+        else:
             self.add([given])
 
-    def add(self, optimizers: Iterable[Optimizer]) -> None:
-        """Raises as the constructor, and then nothing has changed."""
+    def add(self, optimizers: Iterable[Optimizer]) -> bool:
+        """Return whether one is new. Raises as the constructor, and then nothing has changed."""
+        optimizers = list(optimizers)
         self._given.update([unwrap(optimizer) for optimizer in optimizers])
         self.are_given = True
+        self._remove_hooks_for_copies()
         self._update_hooks()
+        return self.follow_copies(optimizers)
+
+    def follow_copies(self, stateful_objects: Iterable[Any]) -> bool:
+        """Pass the optimizers among these objects to `copies`. Return whether one is new to it."""
+        added = False
+        for stateful in stateful_objects:
+            inner = None
+            with suppress(ParameterError):
+                inner = unwrap(getattr(stateful, "base", stateful))  # that attribute is `ScheduleFreeWrapper`'s
+                added |= self.copies.add(inner)
+            # A wrapper may have state of its own, as Lookahead's has.
+            state = getattr(stateful, "state", None) if hasattr(stateful, "param_groups") else None
+            has_own_state = isinstance(state, dict) and (inner is None or state is not inner.state)
+            if has_own_state and isinstance(stateful, Hashable):
+                added |= self.copies.add(stateful)
+        return added
 
     def observe(self, observer: StepObserver) -> None:
         """Call the observer around each step of these optimizers, and of those that are added later."""
@@ -41,12 +68,16 @@ class InnerOptimizers:
         self._update_hooks()
 
     def with_state(self, parameters: Parameters) -> list[tuple[Optimizer, Tensor]]:
-        """Return each optimizer with each of the model's parameters for which it has state."""
+        """Return each optimizer with each of the model's parameters, or their masters, for which it has state."""
         trained = {id(tensor) for tensor in (parameters.tensors | parameters.excluded).values()}
-        return [(optimizer, tensor) for optimizer in self._all() for tensor in optimizer.state if id(tensor) in trained]
+        optimizers = self._all()
+        trained.update(id(master) for optimizer in optimizers for master in self.copies.masters_of(optimizer))
+        return [(optimizer, tensor) for optimizer in optimizers for tensor in optimizer.state if id(tensor) in trained]
 
     def close(self) -> None:
         """Remove the hooks."""
+        self.copies.close()
+        self._remove_hooks_for_copies()
         self._remove_global_hooks()
         if self._hooks is not None:
             self._hooks.close()
@@ -66,6 +97,11 @@ class InnerOptimizers:
         self._remove_global_hooks()
         for optimizer in self._given:
             self._hooks.add(optimizer)
+
+    def _remove_hooks_for_copies(self) -> None:
+        if self._hooks_for_copies is not None:
+            self._hooks_for_copies.close()
+            self._hooks_for_copies = None
 
     def _remove_global_hooks(self) -> None:
         if self._global_hooks is not None:

@@ -49,7 +49,7 @@ class ProcessEdits:
         optimizers.observe(self)
 
     def before_step(self, optimizer: Optimizer) -> None:
-        if self._parameters.names_in(optimizer):
+        if self._parameters.names_in(optimizer) or self._optimizers.copies.masters_of(optimizer):
             self._steps_since_optimizer = 0
         self._edits.before_step(optimizer)
         self._report_updates()
@@ -66,6 +66,8 @@ class ProcessEdits:
         """Report weights that were loaded or reinitialized since the last optimizer step."""
         if self._optimizers.are_given and self._steps_since_optimizer >= UNOBSERVED_FROM:
             return  # another optimizer's progress would look like an edit, and rank 0's would replace the mean
+        if self._optimizers.copies.awaits_train_mode:
+            return  # so would the weights that Schedule-Free has swapped in for an evaluation
         self._edits.detect(self._edits.optimized())
         self._report_updates()
 

@@ -28,6 +28,7 @@ from kvstore.bindings.torch.store import (
     open_store,
     propagating,
 )
+from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
 from torch import Tensor, nn
@@ -77,7 +78,8 @@ class Stepping:
             warn_if_muon(optimizer, compression_params)
         self.keys = BindingKeys(store, compression, hierarchical=hierarchical)
         sparse.define(parameters, parameters.tensors)
-        self.keys.broadcast(parameters.tensors, parameters.sparse)
+        with followed_by_masters(parameters, optimizer):
+            self.keys.broadcast(parameters.tensors, parameters.sparse)
         settled = {*parameters.names, *map(id, parameters.excluded.values())}
         others = {name: tensor for name, tensor in named if id(tensor) not in settled}
         broadcast_tensors(store, others)
@@ -120,7 +122,8 @@ class Stepping:
         self._named += [(f"parameter.{place}", tensor) for place, tensor in enumerate(added, len(self._named))]
         if change := self._parameters.refresh(_trained(self.optimizer, self._named)):
             self._sparse.define(self._parameters, change.defined)
-            self.keys.broadcast(change.defined, self._parameters.sparse)
+            with followed_by_masters(self._parameters, self.optimizer):
+                self.keys.broadcast(change.defined, self._parameters.sparse)
             self._weight_sync.accept(change.defined)
             for name in change.defined:
                 self._frozen.pop(name, None)

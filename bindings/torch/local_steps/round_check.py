@@ -1,0 +1,82 @@
+"""Stops a job whose optimizer undoes its rounds. It checks the first round that can tell, and then costs nothing."""
+
+from __future__ import annotations
+
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.weight_copies.copies import WeightCopies
+from kvstore.bindings.torch.weight_copies.undone import FEWEST_STEPS, Evidence, Sample, sample, weigh
+from kvstore.errors import ConfigError
+
+_UNDONE = (
+    "the step after the round at step {step} has undone that round, so the replicas would train separate models. The "
+    "optimizer seems to have its own copy of the weights, such as float32 master weights. Pass it to LocalSteps as "
+    "optimizer=..., and name the copies with weight_copies='an entry of its state' or with "
+    "weight_copies={{parameter: copy}}. If there are none, pass weight_copies=()"
+)
+
+
+class RoundCheck:
+    """Every process calls `before_step` and `after_step` around `ReplicaSteps.step`, and they all decide alike."""
+
+    def __init__(
+        self, replica: Replica, link: WorkerLink, parameters: Parameters, copies: WeightCopies, fragments: int
+    ) -> None:
+        self._replica = replica
+        self._link = link
+        self._parameters = parameters
+        self._copies = copies
+        self._tries = 0 if copies.named.denies_copies else 2 * fragments + 2
+        """With a delay, the steps that begin rounds write nothing."""
+        self._steps = 0
+        self._early: list[Sample] = []
+        self._previous: Sample | None = None
+        """The weights one step before the next round."""
+        self._around_round: list[Sample] = []
+        """The weights one step before the last round, just before it, and after it."""
+        self._left_out = 0
+
+    def before_step(self) -> None:
+        """Raises ConfigError if the optimizer's step has undone the round before it."""
+        if not self._tries:
+            return
+        self._steps += 1
+        if self._around_round:
+            self._decide()
+        if len(self._early) < 2:
+            self._early.append(self._sample())
+        if self._tries and self._previous is not None and self._link.syncs_next:
+            self._around_round = [self._previous, self._sample()]
+            self._left_out = self._link.status.times_left_out
+
+    def after_step(self) -> None:
+        if not self._tries:
+            return
+        status = self._link.status
+        if self._around_round:
+            was_faulty = status.times_left_out > self._left_out
+            self._around_round.append({} if was_faulty else self._sample())
+        is_due = len(status.workers) > 1 and self._steps + 1 >= FEWEST_STEPS and self._link.syncs_next
+        self._previous = self._sample() if is_due else None
+
+    def after_load(self) -> None:
+        """The weights may have gone back on purpose."""
+        self._steps, self._early, self._previous, self._around_round = 0, [], None, []
+
+    def _decide(self) -> None:
+        samples, self._around_round = self._around_round, []
+        if len(samples) < 3:  # the round has failed
+            return
+        own = weigh(self._early[0], self._early[1], samples[0], samples[1], samples[2], self._sample())
+        by_process = self._replica.run_on_all_ranks(lambda: list(own))
+        evidence = Evidence(*(sum(values) for values in zip(*by_process, strict=True)))
+        self._tries = 0 if evidence.is_enough else self._tries - 1
+        if not self._tries:
+            self.after_load()  # frees the samples
+        if evidence.is_undone:
+            raise ConfigError(_UNDONE.format(step=self._link.steps), parameter="weight_copies")
+
+    def _sample(self) -> Sample:
+        safe = self._copies.accounted_for()
+        return sample({name: tensor for name, tensor in self._parameters.tensors.items() if name not in safe})

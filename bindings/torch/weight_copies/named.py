@@ -1,0 +1,89 @@
+"""The argument `weight_copies`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeAlias
+
+from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.weight_copies.search import can_be_copy, states_of
+from kvstore.errors import nearest_first
+from torch import Tensor
+
+Names: TypeAlias = str | Mapping[Any, Tensor] | Iterable[str | Mapping[Any, Tensor]] | None
+"""Entries of the optimizers' state, and mappings from a parameter or its name to its copy."""
+
+_ARGUMENT = "weight_copies"
+_ALLOWED = "names of entries in the optimizer's state, or a mapping from parameters or their names to their copies"
+
+
+class NamedCopies:
+    """Attributes:
+        entries: names in the optimizers' state.
+        tensors: copies by the name of their parameter.
+        denies_copies: whether the script has said that there are none.
+    """  # fmt: skip
+
+    def __init__(self, names: Names, parameters: Parameters) -> None:
+        """Raises ParameterError: an item has another type, a key is not of the model, or a tensor does not fit."""
+        self._parameters = parameters
+        self.entries: set[str] = set()
+        self.tensors: dict[str, Tensor] = {}
+        items: list[Any] = []
+        if isinstance(names, Iterable) and not isinstance(names, str | Mapping | Tensor):
+            items = list(names)
+        elif names is not None:
+            items = [names]
+        self.denies_copies = names is not None and not items
+        for item in items:
+            if isinstance(item, str):
+                self.entries.add(item)
+            elif isinstance(item, Mapping):
+                self._add_tensors(item)
+            else:
+                raise refused(_ARGUMENT, f"a {type(item).__name__}", _ALLOWED)
+        self._unchecked = set(self.entries)
+
+    def check_entries(self, optimizers: list[Any], is_round: bool) -> None:
+        """Raise ParameterError for an entry that is no copy. Optimizers create their state in their first step."""
+        if not self._unchecked:
+            return
+        if not optimizers and is_round:
+            raise refused(_ARGUMENT, f"{min(self._unchecked)!r} without an optimizer", "optimizer=... as well")
+        states = [pair for optimizer in optimizers for pair in states_of(optimizer, self._parameters)]
+        available = {str(entry) for _, state in states for entry in state}
+        for entry in sorted(self._unchecked):
+            for name, state in states:
+                if state.get(entry) is not None:
+                    self._check_fits(state[entry], name, f"the entry {entry!r}")
+            if entry in available:
+                self._unchecked.remove(entry)
+            elif is_round and any(optimizer.state for optimizer in optimizers):
+                known = ", ".join(map(repr, nearest_first(entry, sorted(available)))) or "it has none for this model"
+                raise refused(_ARGUMENT, repr(entry), f"an entry of the optimizer's state: {known}")
+
+    def _add_tensors(self, copies: Mapping[Any, Any]) -> None:
+        tensors = self._all_tensors()
+        names: dict[str | int, str] = {name.removeprefix("module."): name for name in tensors}
+        for name, tensor in tensors.items():
+            names[name] = names[id(tensor)] = name
+        for key, copy in copies.items():
+            found = names.get(key if isinstance(key, str) else id(key))
+            if found is None and isinstance(key, str):
+                near = ", ".join(map(repr, nearest_first(key, list(tensors))[:3]))
+                raise refused(_ARGUMENT, f"the key {key!r}", f"a parameter of the model, such as {near}")
+            if found is None:
+                raise refused(_ARGUMENT, f"a key that is a {type(key).__name__} outside of the model", _ALLOWED)
+            self._check_fits(copy, found, "the copy")
+            self.tensors[found] = copy
+
+    def _check_fits(self, value: object, name: str, what: str) -> None:
+        parameter = self._all_tensors()[name]
+        if can_be_copy(value, parameter):
+            return
+        form = f"{value.dtype} of shape {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+        allowed = f"a floating-point tensor of shape {tuple(parameter.shape)}"
+        raise refused(_ARGUMENT, f"{form} as {what} of {name!r}", allowed)
+
+    def _all_tensors(self) -> dict[str, Tensor]:
+        return self._parameters.tensors | self._parameters.frozen | self._parameters.excluded

@@ -1,0 +1,139 @@
+"""Identifies an optimizer's copies of the weights: by the names that well-known optimizers use, or by exact values."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
+from torch import Tensor
+
+ORIGIN = "x0"
+"""MADGRAD's initial weights, to which it adds all its updates. It moves with the weights, but never equals them."""
+_SLOW_WEIGHTS = frozenset({"slow_buffer", "lookahead_slow_buff", "slow_params", "cached_params"})
+"""Those of the common implementations of Lookahead."""
+
+
+def held_by(optimizer: Any) -> list[Tensor]:
+    return [tensor for group in optimizer.param_groups for tensor in group["params"]]
+
+
+def states_of(optimizer: Any, parameters: Parameters) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the name and the state of each trained parameter for which the optimizer has any."""
+    for name, tensor in parameters.tensors.items():
+        state = optimizer.state.get(tensor)
+        if state and isinstance(state, Mapping):
+            yield name, state
+
+
+def can_be_copy(value: object, parameter: Tensor) -> bool:
+    """Whether it is a floating-point tensor with one element for each that this process has of the parameter."""
+    if not isinstance(value, Tensor) or not has_elements(value):
+        return False
+    stored = as_stored(value)
+    return bool(stored.is_floating_point() and stored.shape == as_stored(parameter).shape)
+
+
+def is_wider(value: object, parameter: Tensor) -> bool:
+    """Whether it can be a master of the parameter. Subclasses, such as quantized moments, only pretend their dtype."""
+    if not isinstance(value, Tensor) or value.element_size() <= parameter.element_size():
+        return False
+    return can_be_copy(value, parameter) and type(as_stored(value)) is Tensor
+
+
+def is_plain(optimizer: Any, parameters: Parameters) -> bool:
+    """Whether it is of torch.optim, and so has no copies. Wider state shows that the script swaps masters in for it."""
+    if not type(optimizer).__module__.startswith("torch.optim."):
+        return False
+    for name, state in states_of(optimizer, parameters):
+        if any(value.dim() for value in state.values() if is_wider(value, parameters.tensors[name])):
+            return False
+    return True
+
+
+def is_in_eval_mode(optimizer: Any) -> bool:
+    """Schedule-Free's optimizers begin in that mode too, but without state they leave the weights alone."""
+    is_off = any(group.get("train_mode") is False for group in optimizer.param_groups)
+    return is_off and _is_schedule_free(optimizer) and any(optimizer.state.values())
+
+
+def _is_schedule_free(optimizer: Any) -> bool:
+    return any("weight_sum" in group for group in optimizer.param_groups)
+
+
+class Search:
+    """Compares tensors with the present weights, and with `earlier` ones, of which it gets the checksums by name."""
+
+    def __init__(self, parameters: Parameters, earlier: Mapping[str, int]) -> None:
+        self._parameters = parameters
+        self._earlier = earlier
+        self._checksums: dict[str, int] = {}
+
+    def entries(self, optimizer: Any, known: set[str]) -> set[str]:
+        """Return entries of the optimizer's state that are copies. The values of `known` ones are not read.
+
+        A master is wider than its parameter, and rounds to it. Most elements decide for all, since a moment may equal
+        one small parameter by chance, and the script may have clipped another.
+        """
+        found: set[str] = set()
+        is_schedule_free = _is_schedule_free(optimizer)
+        wider: Counter[str] = Counter()
+        equal: Counter[str] = Counter()
+        for name, state in states_of(optimizer, self._parameters):
+            found |= _SLOW_WEIGHTS & state.keys()
+            if is_schedule_free:  # its reference implementations keep all three sequences
+                found |= {"x", "y", "z"} & state.keys()
+            if "grad_sum_sq" in state:  # MADGRAD has the first, and its mirror-descent variant the second
+                found |= {ORIGIN, "z"} & state.keys()
+            parameter = self._parameters.tensors[name]
+            for entry, value in state.items():
+                if entry in known or entry == "step" or not is_wider(value, parameter):
+                    continue
+                if as_stored(value).any():  # zeros say nothing: a new moment equals a new bias
+                    wider[entry] += value.numel()
+                    equal[entry] += value.numel() if self.rounds_to(value, name) else 0
+        return found | {entry for entry in wider if 2 * equal[entry] > wider[entry]}
+
+    def masters(self, optimizer: Any) -> dict[str, Tensor]:
+        """Return the optimizer's own parameters that are masters of the model's, by the names of those.
+
+        Groups may reorder them, so values decide, and among equal ones the order.
+        """
+        trained = self._parameters.tensors
+        of_model = {*self._parameters.names, *map(id, (self._parameters.frozen | self._parameters.excluded).values())}
+        own = [tensor for tensor in held_by(optimizer) if id(tensor) not in of_model]
+        if not own:
+            return {}
+        unpaired: dict[torch.Size, list[str]] = defaultdict(list)
+        for name, parameter in trained.items():
+            unpaired[parameter.shape].append(name)
+        masters = {}
+        for tensor in own:
+            candidates = [name for name in unpaired[tensor.shape] if is_wider(tensor, trained[name])]
+            name = self._first_match(tensor, candidates)
+            if name is not None:
+                masters[name] = tensor
+                unpaired[tensor.shape].remove(name)
+        # Another network's constant vectors, such as those of a new LayerNorm, match too.
+        paired = sum(tensor.numel() for tensor in masters.values())
+        possible = min(sum(tensor.numel() for tensor in tensors) for tensors in (own, trained.values()))
+        return masters if 2 * paired > possible else {}
+
+    def rounds_to(self, tensor: Tensor, name: str) -> bool:
+        return self._first_match(tensor, [name]) is not None
+
+    def _first_match(self, tensor: Tensor, names: list[str]) -> str | None:
+        rounded: dict[tuple[torch.device, torch.dtype], int] = {}
+        for name in names:
+            parameter = as_stored(self._parameters.tensors[name])
+            form = parameter.device, parameter.dtype
+            if form not in rounded:
+                rounded[form] = checksum(as_stored(tensor).to(*form))
+            if name not in self._checksums:
+                self._checksums[name] = checksum(parameter)
+            if rounded[form] in (self._checksums[name], self._earlier.get(name)):
+                return name
+        return None
