@@ -119,7 +119,7 @@ make_test_venv() {
     [[ -x "$VENV/bin/uv" ]] || _pip uv
     make_venv test demo
     [[ -z $torch ]] || wait "$torch"
-    make_venv torch
+    make_venv torch test-torch
 }
 
 # The CUDA sources are tested on the host through a C++ compiler, and the C API is built by a C compiler. Where none is

@@ -26,6 +26,7 @@ from kvstore.bindings.torch.store import (
     open_store,
 )
 from kvstore.bindings.torch.stored_weights import StoredWeights
+from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
 from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
@@ -324,7 +325,8 @@ class Trainer:
 
     def _define(self, tensors: Mapping[str, torch.Tensor]) -> None:
         self._sparse.define(self._parameters, tensors)
-        self._keys.broadcast(tensors, self._parameters.sparse)
+        with followed_by_masters(self._parameters, self.optimizer):
+            self._keys.broadcast(tensors, self._parameters.sparse)
 
     def _follow_model(self) -> None:
         """Train the parameters that the model has now. New ones get rank 0's values."""

@@ -40,7 +40,7 @@ from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.settings import OUTLIER_FACTOR
+from kvstore.local_steps.settings import OUTLIER_FACTOR, sync_interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
@@ -170,7 +170,8 @@ class LocalSteps:
                 parameters = self._link.worker_parameters
                 self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, sync_frozen)
         self._copies.align()
-        self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, fragments)
+        interval = sync_interval(sync_every, every)
+        self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
         self._link.observe(self._optimizers, detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
         self._steps = ReplicaSteps(layout, self._link, self._parameters, self._optimizers, self._checkpoints)

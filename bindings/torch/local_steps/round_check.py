@@ -21,13 +21,19 @@ class RoundCheck:
     """Every process calls `before_step` and `after_step` around `ReplicaSteps.step`, and they all decide alike."""
 
     def __init__(
-        self, replica: Replica, link: WorkerLink, parameters: Parameters, copies: WeightCopies, fragments: int
+        self,
+        replica: Replica,
+        link: WorkerLink,
+        parameters: Parameters,
+        copies: WeightCopies,
+        sync_every: int,
+        fragments: int,
     ) -> None:
         self._replica = replica
         self._link = link
         self._parameters = parameters
         self._copies = copies
-        self._tries = 0 if copies.named.denies_copies else 2 * fragments + 2
+        self._tries = 0 if copies.named.denies_copies or sync_every < FEWEST_STEPS else 2 * fragments + 2
         """With a delay, the steps that begin rounds write nothing."""
         self._steps = 0
         self._early: list[Sample] = []

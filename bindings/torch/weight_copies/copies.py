@@ -292,6 +292,9 @@ class WeightCopies:
 @contextmanager
 def followed_by_masters(parameters: Parameters, optimizer: Any) -> Iterator[None]:
     """Enclose the broadcast of a binding that averages gradients, and so writes the weights only at its start."""
+    if optimizer is None or not optimizer.state:
+        yield
+        return
     copies = WeightCopies(parameters)
     copies.add(optimizer)
     try:

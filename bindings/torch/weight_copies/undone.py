@@ -19,9 +19,14 @@ SAMPLE = 2048
 FEWEST_ELEMENTS = 32
 """A round that has moved fewer says nothing, since a step may reverse them by chance."""
 FEWEST_STEPS = 4
-"""Before that, gradual progress cannot be told from a jump."""
-REMAINING = 0.4
-"""A round is undone if the weights are within this share of its change from where they would be without it."""
+"""Between two rounds. With fewer, one ordinary step may be as large as a round's change."""
+KEPT = 0.3
+"""A round is undone if the next step leaves less than this share of its change."""
+REMAINING = 0.9
+"""The weights must also be this much nearer to where they would be without the round. An oscillation keeps nothing of
+the change on average, but does not get nearer."""
+GRADUAL = 2.5
+"""Updates that go most of the way back in one step would also have made their progress in fewer steps than this."""
 
 Sample = dict[str, Tensor]
 
@@ -39,6 +44,8 @@ class Evidence(NamedTuple):
     early_step: float = 0.0
     progress: float = 0.0
     """From the start of `early_step` until the round."""
+    step: float = 0.0
+    """The one after the round."""
 
     @property
     def is_enough(self) -> bool:
@@ -46,10 +53,11 @@ class Evidence(NamedTuple):
 
     @property
     def is_undone(self) -> bool:
-        # Updates that go most of the way back in one step would also have made most of their progress in one.
-        is_gradual = self.progress > 2**2 * self.early_step
+        if not self.is_enough or self.progress <= GRADUAL**2 * self.early_step:
+            return False
+        kept = (self.from_before + self.change - self.step) / (2 * self.change)  # a projection, by the law of cosines
         remaining = min(self.from_before, self.from_extrapolated)
-        return self.is_enough and is_gradual and remaining < REMAINING**2 * self.change
+        return kept < KEPT and remaining < REMAINING**2 * self.change
 
 
 def sample(tensors: Mapping[str, Tensor]) -> Sample:
@@ -87,5 +95,6 @@ def _weigh_one(first: Tensor, second: Tensor, previous: Tensor, before: Tensor, 
         now - extrapolated,
         second - first,
         before - first,
+        now - after,
     ]
     return torch.stack([difference[counts].square().sum() for difference in differences])

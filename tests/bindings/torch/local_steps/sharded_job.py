@@ -14,6 +14,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 import kvstore
 from kvstore.bindings.torch import LocalSteps
 from tests.bindings.frameworks.scenarios import run_scenarios
+from tests.bindings.torch.local_steps.copying_optimizers import MasterSGD
 from tests.bindings.torch.local_steps.sharded_replicas import (
     Machine,
     batch,
@@ -267,6 +268,24 @@ def check_checkpoints_resume_bit_for_bit():
             assert local.steps == 5
             machine.train(net, optimizer, local, 10)
             assert torch.equal(flat(net), wanted)
+
+
+def check_master_weights_follow_in_every_process():
+    def run(make_optimizer, **settings):
+        net = machine.wrap(model(machine.number))
+        folder = machine.folder / f"masters {machine.number} {len(settings)}"
+        with training(net, make_optimizer, **settings) as (optimizer, local):
+            machine.train(net, optimizer, local, 5)
+            local.save_checkpoint(folder, optimizer)
+            machine.train(net, optimizer, local, 9)
+            wanted = flat(net)
+            local.load_checkpoint(folder, optimizer)
+            machine.train(net, optimizer, local, 9)
+            assert torch.equal(flat(net), wanted)
+        return wanted
+
+    with_masters = run(lambda net: MasterSGD(net.parameters(), eager=True), weight_copies="master")
+    torch.testing.assert_close(with_masters, run(lambda net: torch.optim.SGD(net.parameters(), 0.02, momentum=0.5)))
 
 
 def check_a_checkpoint_loads_with_other_shards():
