@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain, repeat
 from typing import Any, TypeAlias
 
@@ -101,7 +101,8 @@ class Module:
                 text = f"{name}  loss {loss:.4f}"
                 if validation is not None and self.kvstore.rank == 0:
                     text += f"  score {self.score(validation):.4f}"
-                console.print(f"{text}  {time.monotonic() - start:.1f} s")
+                with suppress(OSError):  # a full disk does not end the training
+                    console.print(f"{text}  {time.monotonic() - start:.1f} s")
 
     def score(self, loader: Iterable[Any], metric: Callable[[Tensor, Tensor], Any] | None = None) -> float:
         """Return the mean of `metric(outputs, targets)` over all samples of `loader`, on this worker only.

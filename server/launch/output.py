@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 from collections.abc import Callable
@@ -101,6 +102,8 @@ class Lines:
 class Sink:
     """Writes to a file descriptor in pieces that cannot block, so that a reader who stopped reading stops nothing else.
 
+    A file that cannot be written, as on a full disk, loses output until it can again. It is never `broken`.
+
     `broken`: nothing more is written. `interrupted`: asked while the reader is slow; true means not to wait for it.
     """
 
@@ -108,6 +111,9 @@ class Sink:
         self.descriptor = descriptor
         self.broken = False
         self.interrupted: Callable[[], bool] = lambda: False
+        self._lost = 0
+        """Bytes that were dropped since the file last took any."""
+        self._reason = ""
 
     @property
     def colour(self) -> bool:
@@ -116,14 +122,28 @@ class Sink:
 
     def write(self, data: bytes) -> None:
         """Write all, waiting for a slow reader; drop what is left if it is gone, or `interrupted`."""
+        if self._lost and data:
+            notice = f"\ngradkv: {self._lost} bytes of output are missing here: {self._reason}\n"
+            if self._write(notice.encode()):
+                self._lost += len(data)
+                return
+        if data:
+            self._lost = self._write(data)
+
+    def _write(self, data: bytes) -> int:
+        """Return the number of bytes that a file has refused."""
         view = memoryview(data)
         while view and not self.broken and self._writable():
             try:
                 view = view[os.write(self.descriptor, view[: select.PIPE_BUF]) :]
             except BlockingIOError:
                 continue
-            except OSError:
+            except OSError as error:
+                if error.errno == errno.ENOSPC or os.path.isfile(self.descriptor):  # noqa: PTH113 (no path)
+                    self._reason = os.strerror(error.errno or errno.EIO)
+                    return len(view)
                 self.broken = True
+        return 0
 
     def _writable(self) -> bool:
         # A writable pipe takes PIPE_BUF bytes at once.
