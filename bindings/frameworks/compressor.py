@@ -17,10 +17,10 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import sharding_of, uncompiled
 from kvstore.bindings.torch.checkpoint.gather import gather_states
-from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
@@ -29,15 +29,12 @@ from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_st
 from kvstore.bindings.torch.ddp.reducer import Reducer
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
-from kvstore.compat.torch_files import load_pickled
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
-from kvstore.errors import CheckpointError, ConfigError, MismatchError, NotSupportedError
+from kvstore.errors import ConfigError, MismatchError, NotSupportedError
 from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")
-
-FILE_VERSION = 1
 
 
 class Compressor(LifeCycle):
@@ -151,21 +148,23 @@ class Compressor(LifeCycle):
         """Whether this rank has state that no other rank's can replace."""
         return bool(self._hook.state_dict()["memory"])
 
+    @property
+    def process_name(self) -> str:
+        return str(self._place.rank)
+
     def save(self, directory: Path) -> None:
         """It involves no other rank."""
-        directory.mkdir(parents=True, exist_ok=True)
-        saved = {"version": FILE_VERSION, "hook": self._hook.state_dict(), "shards": self._shards}
-        save_states(saved, self._file(directory, self._place.rank))
+        HookFiles(directory, self._number).write(self._place.rank, self._hook.state_dict(), self._shards)
 
     def restore(self, directory: Path, steps: int, strict: bool) -> None:
         """The lowest rank's file serves a rank that has none, except for error feedback."""
-        rank, savers = self._place.rank, self._savers(directory)
+        rank, savers = self._place.rank, HookFiles(directory, self._number).by_rank()
         if not savers:
             log.warning("%s has no state of gradient compression, which starts from scratch", directory)
             return
         saved_by = rank if rank in savers else min(savers)
         path = savers[saved_by]
-        state, shards = _read(path)
+        state, shards = read_hook_file(path)
         if shards != self._shards:
             text = "%s has the model in %d shards, not %d, so gradient compression starts from scratch"
             log.warning(text, directory, shards, self._shards)
@@ -216,33 +215,3 @@ class Compressor(LifeCycle):
         hook = codec_hook(self._compression_params, ddp.process_group, model=named, exempt=self._exempt)
         ddp.register_comm_hook(None, hook)
         return hook
-
-    def _file(self, directory: Path, rank: int) -> Path:
-        return directory / f"codec_hook.{self._number}.{rank}.safetensors"
-
-    def _savers(self, directory: Path) -> dict[int, Path]:
-        """Return this model's files in a checkpoint, by rank. The current format takes precedence."""
-        files = {}
-        for suffix in ("pt", "safetensors"):
-            for path in directory.glob(f"codec_hook.{self._number}.*.{suffix}"):
-                if (rank := path.name.split(".")[2]).isdecimal():
-                    files[int(rank)] = path
-        return files
-
-
-def _read(path: Path) -> tuple[dict[str, Any], int]:
-    """Return the hook's state in a file, and the number of the model's shards. Raises CheckpointError."""
-    if path.suffix == ".pt":
-        state, shards = load_pickled(path, str(path)), 1
-    else:
-        try:
-            saved = deserialize(path.read_bytes(), str(path))
-        except OSError as error:
-            raise CheckpointError(f"{path} cannot be read: {error}", path=str(path)) from error
-        if not isinstance(saved, dict) or saved.get("version") != FILE_VERSION:
-            text = f"{path} is not version {FILE_VERSION} of a hook's file: upgrade gradkv if a later release wrote it"
-            raise CheckpointError(text, path=str(path))
-        state, shards = saved.get("hook"), saved.get("shards", 1)
-    if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
-        raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
-    return state, shards

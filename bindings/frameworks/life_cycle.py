@@ -59,6 +59,11 @@ class LifeCycle(ABC):
     def finish(self) -> None:  # noqa: B027
         """Give all ranks the same model. Training may continue."""
 
+    @property
+    @abstractmethod
+    def process_name(self) -> str:
+        """Differs between all processes of the job, and can be part of a file's name."""
+
     @abstractmethod
     def save(self, directory: Path) -> None:
         """Add this process's files to the directory of a framework's checkpoint."""

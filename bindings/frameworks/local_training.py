@@ -29,7 +29,7 @@ from kvstore import joined, store_name
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
-from kvstore.bindings.torch.checkpoint.local_steps import PATTERN, VERSION
+from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN, VERSION
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
@@ -239,6 +239,10 @@ class LocalTraining(LifeCycle):
 
     def stats(self) -> dict[str, Any]:
         return self.local.stats()
+
+    @property
+    def process_name(self) -> str:
+        return f"{self.local.replica}.{self.local.replica_group.position}"
 
     def save(self, directory: Path) -> None:
         """All processes of a replica call it together, but no replica waits for another.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import shutil
 import time
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
 from kvstore.bindings.torch.parameters import refused
+from kvstore.checkpoint.versions import discard, previous_versions, supersede
 from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError
 
@@ -97,13 +99,43 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
     def _extend(self, run: TrainerRun) -> None:
         self._run, self._saved = run, None
         run.before_save(self._before_save)
+        run.callback(shutil.rmtree, self._staging_dir(run), ignore_errors=True)
         run.before_log(partial(self._add_metrics, IntervalMetrics(self._cycle, time.monotonic())))
 
     def _before_save(self) -> None:
-        assert self._run is not None
-        if not self._run.trainer.args.save_only_model:
-            self._cycle.save(self._run.checkpoint_dir)
-        self._saved = self._run.checkpoint_dir
+        """All processes call it.
+
+        The Trainer resumes from the directory of the highest step, whatever is in it. So that directory is created only
+        when all processes have written their files, which may take minutes.
+        """
+        run = self._run
+        assert run is not None
+        if not run.trainer.args.save_only_model:
+            self._stage_checkpoint(run)
+            run.trainer.accelerator.wait_for_everyone()
+            self._move_staged(run)
+        self._saved = run.checkpoint_dir
+
+    def _staging_dir(self, run: TrainerRun) -> Path:
+        """Its name is fixed, so that the next run removes one that a killed process left."""
+        return run.output_dir / f"_gradkv-{self._cycle.process_name}"
+
+    def _stage_checkpoint(self, run: TrainerRun) -> None:
+        self._stage(run)
+
+    def _stage(self, run: TrainerRun) -> None:
+        shutil.rmtree(self._staging_dir(run), ignore_errors=True)
+        self._cycle.save(self._staging_dir(run))
+
+    def _move_staged(self, run: TrainerRun) -> None:
+        """The directory may have files of an earlier run. They stay until all processes have moved theirs."""
+        moves = {file: run.checkpoint_dir / file.name for file in sorted(self._staging_dir(run).glob("*.safetensors"))}
+        run.checkpoint_dir.mkdir(parents=True, exist_ok=True)
+        for file, target in moves.items():
+            supersede(file, target)
+        run.trainer.accelerator.wait_for_everyone()
+        for target in moves.values():
+            discard(previous_versions(target))
 
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
         """Add to each log of the training loss, and to the final summary if something was sent since the last log."""

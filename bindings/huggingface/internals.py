@@ -141,7 +141,6 @@ class TrainerRun(Patches):
 
         def save_checkpoint(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             callback()
-            self.trainer.accelerator.wait_for_everyone()
             return method(*args, **kwargs)
 
         self._extend("_save_checkpoint", save_checkpoint)

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import tempfile
 from collections.abc import Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -82,8 +80,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         self._settings = settings
         self._started = False
         self._collectives: DeferredCollectives | None = None
-        self._before_finish: tuple[int, Path] | None = None
-        """The last step, and a directory with the replicas' state before they were merged at that step."""
+        self._before_finish: int | None = None
+        """The step at which the replicas' state was staged before they were merged."""
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_started": False, "_collectives": None, "_data": None}
@@ -258,11 +256,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         """
         args, step = run.trainer.args, run.trainer.state.global_step
         may_save = (args.save_strategy != "no" or run.trainer.control.should_save) and not args.save_only_model
-        if may_save and self._state_before_finish(step) is None:
-            run.output_dir.mkdir(parents=True, exist_ok=True)
-            directory = Path(run.enter_context(tempfile.TemporaryDirectory(prefix="_local-steps-", dir=run.output_dir)))
-            self._cycle.save(directory)
-            self._before_finish = step, directory
+        if may_save and self._before_finish != step:
+            self._stage(run)
+            self._before_finish = step
         self._finish()
 
     def _finish(self) -> None:
@@ -271,24 +267,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if self._cycle.unfinished:
             self._cycle.finish()
 
-    def _state_before_finish(self, step: int) -> Path | None:
-        return self._before_finish[1] if self._before_finish and self._before_finish[0] == step else None
-
     def _before_save(self) -> None:
         run = self._run
         assert run is not None
         self._flush()
         if run.trainer.control.should_training_stop:  # by an evaluation, or a callback after ours
             self._finish_resumably(run)
-        if (saved := self._state_before_finish(run.trainer.state.global_step)) is None:
-            super()._before_save()
-            if self._cycle.local.group_spans_replicas:
-                self._cycle.local.kvstore.barrier()  # unlike the process group's barrier, it survives a slow download
+        super()._before_save()
+
+    def _stage_checkpoint(self, run: TrainerRun) -> None:
+        if self._before_finish == run.trainer.state.global_step:
             return
-        self._saved = run.checkpoint_dir
-        self._saved.mkdir(parents=True, exist_ok=True)
-        for file in saved.iterdir():
-            file.replace(self._saved / file.name)
+        self._stage(run)
+        if self._cycle.local.group_spans_replicas:
+            self._cycle.local.kvstore.barrier()  # unlike the process group's barrier, it survives a slow download
 
     def _add_metrics(self, interval: IntervalMetrics, logs: dict[str, Any]) -> None:
         if "train_loss" in logs:  # the final summary includes the last round

@@ -35,6 +35,8 @@ import numpy as np
 from msgspec import Meta
 from numpy.typing import NDArray
 
+from kvstore.checkpoint.drafts import DRAFT as DRAFT
+from kvstore.checkpoint.drafts import new_draft
 from kvstore.errors import ArrayError, CheckpointError
 from kvstore.shared_types import Count, Frame, Key
 from kvstore.values.dtypes import DTYPES, accumulator
@@ -65,9 +67,6 @@ TYPES: Mapping[str, np.dtype[Any]] = {
 }
 """The element types by the names that safetensors gives them: 'float32' is 'F32'."""
 _TYPE_NAMES = {dtype: name for name, dtype in TYPES.items()}
-
-DRAFT = ".gradkv-*.tmp"
-"""What a file is called while it is written."""
 
 
 class SavedTable(msgspec.Struct, frozen=True):
@@ -182,19 +181,16 @@ def write_checkpoint(path: str | os.PathLike[str], checkpoint: Checkpoint, pause
 @contextlib.contextmanager
 def replaced(path: Path) -> Iterator[BinaryIO]:
     """Open a new file, which takes the place of `path` in one step at the end of the block. Raises CheckpointError."""
-    draft = path.with_name(DRAFT.replace("*", secrets.token_hex(8)))
     try:
-        with draft.open("xb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
+        with new_draft(path.parent) as draft:
+            with draft.open("r+b") as file:
+                yield file
+                file.flush()
+                os.fsync(file.fileno())
+            draft.replace(path)
         _flush_folder(path.parent)
     except (OSError, ValueError) as error:
         raise CheckpointError(f"{path} cannot be written: {error}", path=str(path)) from error
-    finally:
-        with contextlib.suppress(OSError, ValueError):
-            draft.unlink()
 
 
 def rename(file: Path, path: Path) -> None:

@@ -1,11 +1,6 @@
 """Writes and restores the checkpoints of `LocalSteps.save_checkpoint` and `checkpoint_dict`, at any step.
 
-All files have the format of `kv.save`. Each process reads and writes only its own, so they need no shared file system:
-
-- `local_steps.R.P.safetensors`, of process P of replica R: its buffers, excluded parameters and stateful objects. A
-  worker adds its weights, step count and codec state. Under DDP, only the leader saves what is equal in the replica.
-  A leader that gathers a sharded model saves the whole weights, and each process's state of the objects with shards.
-- `local_steps.outer.P.safetensors`, of replica 0's workers: the global weights and the outer optimizer.
+`local_steps_files.py` describes the files.
 """
 
 from __future__ import annotations
@@ -23,6 +18,19 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.checkpoint.gather import gather_states, gather_through_store
+from kvstore.bindings.torch.checkpoint.local_steps_files import (
+    METADATA,
+    OUTER,
+    VERSION,
+    Metadata,
+    Retention,
+    Saved,
+    file_of,
+    metadata_of,
+    remove_previous,
+    saved_by,
+)
+from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN as PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
     ExcludedState,
     PerProcess,
@@ -32,8 +40,9 @@ from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, holds_shards, serialize
 from kvstore.bindings.torch.parameters import Parameters
-from kvstore.checkpoint.format import Checkpoint, read_checkpoint, read_header, write_checkpoint
-from kvstore.checkpoint.layouts import OuterFile
+from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
+from kvstore.checkpoint.layouts import OuterFile, staged
+from kvstore.checkpoint.versions import discard, supersede
 from kvstore.errors import CheckpointError
 from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore
@@ -46,45 +55,35 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("kvstore")
 
-VERSION = 1
-PATTERN = "local_steps.*.safetensors"
 # Entries of `Checkpoint.registered`. Stateful objects are stored as "holder 0", "holder 1" and so on.
 PROGRESS = "local steps"
 BUFFERS = "buffers"
 EXCLUDED = "excluded"
-_METADATA = "local steps"
-"""The entry of `Checkpoint.extra` that holds the `Metadata`."""
-
-
-class Metadata(msgspec.Struct, omit_defaults=True):
-    """Describes one process's file. Only the workers of replica 0 set the fields that have defaults."""
-
-    version: int
-    replicas: int
-    replica_size: int = msgspec.field(name="size")
-    sharded: bool
-    """Whether each process was a worker, of a job for its shard."""
-    checkpoint_id: str = msgspec.field(name="identity")
-    """Equal in all files of one checkpoint."""
-    outer_summary: dict[str, Any] = msgspec.field(name="outer", default_factory=dict)
-    user_state: dict[str, Any] = {}
-    trained_names: list[str] = msgspec.field(name="trained", default_factory=list)
 
 
 class _Participant:
     """One process's part in saving or loading one checkpoint."""
 
-    def __init__(self, layout: Layout, link: WorkerLink, parameters: Parameters, objects: Sequence[Any]) -> None:
+    def __init__(
+        self,
+        layout: Layout,
+        link: WorkerLink,
+        parameters: Parameters,
+        objects: Sequence[Any],
+        retentions: dict[Path, Retention],
+    ) -> None:
+        """`retentions` is by directory, and lasts from one checkpoint to the next. Only workers use it."""
         self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, link.worker, parameters
-        self._link = link
+        self._link, self._retentions = link, retentions
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
         self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
         self._own = Checkpoint()
         """The content of this process's file."""
-        self._own_name, self._first_name, self._outer_name = (
-            PATTERN.replace("*", f"{replica}.{self._replica.position}") for replica in (layout.index, 0, "outer")
-        )
+
+    def _file(self, directory: Path, replica: int | str | None = None) -> Path:
+        """Return this process's file, or the one at its position in another replica, or in `OUTER`."""
+        return file_of(directory, self._layout.index if replica is None else replica, self._replica.position)
 
     def _is_in_leader(self, stateful: Any) -> bool:
         """Whether the leader's file has every process's state of this object."""
@@ -99,14 +98,29 @@ class CheckpointWriter(_Participant):
     def save(self, directory: Path, strict: bool) -> None:
         """Wait for no other replica. Raises CheckpointError in all processes of this one if one cannot write."""
         self._replica.barrier("save_checkpoint")
-        self._write(directory, announce=strict)
+        worker, directory = self._worker, directory.absolute()
+        try:
+            retention = self._remove_unneeded(directory)
+            self._write(directory)
+        except Exception:
+            if worker is not None and strict:
+                worker.announce_failed_checkpoint()
+            raise
+        if worker is None:
+            return
+        retention.note_saved(self._own.save, worker.kvstore.round)
+        when_known = partial(_settle, self._own.save, retention, directory, self._layout.index)
+        if strict:
+            worker.announce_checkpoint(directory, when_known)
+        else:
+            when_known(True)
 
     def as_dict(self) -> dict[str, Any]:
         """Return the files of all processes on rank 0, and at least this process's on the others."""
         self._replica.barrier("checkpoint_dict")
         with tempfile.TemporaryDirectory() as folder:
             # The store's deadlines, which progress extends, cover the time in which replica 0 reads the servers' state.
-            write = partial(self._write, Path(folder), announce=False)
+            write = partial(self._write, Path(folder))
             self._layout.run_on_all_replicas(write, "checkpoint_dict", "checkpoint_dict failed")
             files = {path.name: torch.from_numpy(np.fromfile(path, np.uint8)) for path in Path(folder).glob(PATTERN)}
         return {"version": VERSION, "files": self._gather(files)}
@@ -123,31 +137,58 @@ class CheckpointWriter(_Participant):
             self._replica.barrier("checkpoint_dict")
         return files
 
-    def _write(self, directory: Path, announce: bool) -> None:
+    def _remove_unneeded(self, directory: Path) -> Retention:
+        """Make room before a save. A follower on another machine than its leader removes its files only here."""
+        index = self._layout.index
+        if directory not in self._retentions:
+            found = saved_by(directory, index, self._replica.position)
+            self._retentions[directory] = Retention([saved.save for saved in found])
+        retention = self._retentions[directory]
+        kept = self._replica.leader_value(retention.kept())
+        self._replica.run_on_all_ranks(partial(remove_previous, directory, index, kept))
+        return retention
+
+    def _write(self, directory: Path) -> None:
+        """No file gets its name before all processes of the replica have written theirs."""
         self._replica.run_on_all_ranks(partial(_make_directory, directory))
+        own = self._file(directory)
+        new_own, new_outer = staged(own), staged(own.with_suffix(f".{OUTER}"))
+
+        def commit() -> None:
+            if self._worker is not None and self._layout.index == 0:
+                supersede(new_outer, self._file(directory, OUTER))
+            supersede(new_own, own)
+
+        discard([new_own, new_outer])  # of a process that was killed
+        try:
+            self._stage(new_own, new_outer)
+            self._replica.run_on_all_ranks(commit)
+        finally:
+            discard([new_own, new_outer])
+
+    def _stage(self, own: Path, outer: Path) -> None:
         with self._link.call():
-            own_id = self._save_worker_state(directory, announce)
+            own_id = self._save_worker_state(outer)
         checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
+        self._own.save = self._replica.leader_value(new_save())
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
                 with self._of_all_processes(name) as states, self._link.call() as worker:
                     if worker is not None:
                         self._own.registered[name] = serialize(states)
-        self._replica.run_on_all_ranks(partial(self._write_own_file, directory, checkpoint_id))
+        self._replica.run_on_all_ranks(partial(self._write_own_file, own, outer, checkpoint_id))
 
-    def _save_worker_state(self, directory: Path, announce: bool) -> str | None:
+    def _save_worker_state(self, outer: Path) -> str | None:
         """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
         worker = self._worker
         if worker is None:
             return None
         progress = worker.progress()
-        if announce:
-            worker.announce_checkpoint(directory)
-        self._own = worker.kvstore.checkpoints.save_servers(directory / self._outer_name)
+        self._own = worker.kvstore.checkpoints.save_servers(outer)
         self._own.registered[PROGRESS] = serialize(progress)
         return worker.checkpoint_id(progress)
 
-    def _write_own_file(self, directory: Path, checkpoint_id: str) -> None:
+    def _write_own_file(self, own: Path, outer: Path, checkpoint_id: str) -> None:
         layout, worker = self._layout, self._worker
         for name, stateful in self._objects.items():
             if self._is_in_leader(stateful):
@@ -158,17 +199,21 @@ class CheckpointWriter(_Participant):
             self._own.registered[EXCLUDED] = serialize(ExcludedState(self._parameters))
         metadata = Metadata(VERSION, layout.count, self._replica.size, layout.job_per_shard, checkpoint_id)
         if worker is not None and layout.index == 0:
-            metadata.outer_summary = OuterFile.summary_of(directory / self._outer_name)
+            metadata.outer_summary = OuterFile.summary_of(outer)
             metadata.user_state = dict(worker.kvstore.checkpoints.user_state)
             metadata.trained_names = worker.trained_names
-        self._own.extra[_METADATA] = msgspec.to_builtins(metadata)
-        write_checkpoint(directory / self._own_name, self._own)
+        self._own.extra[METADATA] = msgspec.to_builtins(metadata)
+        write_checkpoint(own, self._own)
 
 
 class CheckpointReader(_Participant):
     """Call `read`, which changes nothing, and then `restore`. Both raise CheckpointError in all processes."""
 
     _directory: Path
+    _own_file: Path
+    _outer_file: Path
+    """The versions that `_choose_files` has chosen."""
+    _chosen_save: str | None
     _metadata: Metadata
     """That of replica 0's worker."""
     _fallback_reason = ""
@@ -180,15 +225,17 @@ class CheckpointReader(_Participant):
         def write_files() -> None:
             if not isinstance(state, Mapping) or state.get("version") != VERSION or "files" not in state:
                 raise CheckpointError(f"this is not version {VERSION} of what LocalSteps.checkpoint_dict returns")
-            needed = {self._own_name, self._first_name, *([self._outer_name] if self._layout.index == 0 else [])}
-            for name in needed & state["files"].keys():
-                state["files"][name].cpu().numpy().tofile(directory / name)
+            owners = (0, OUTER) if self._layout.index == 0 else (0, self._layout.index)
+            for file in (self._file(directory, owner) for owner in owners):
+                if file.name in state["files"]:
+                    state["files"][file.name].cpu().numpy().tofile(file)
 
         self._layout.run_on_all_replicas(write_files, "checkpoint", "the checkpoint was not loaded")
 
     def read(self, directory: Path, strict: bool) -> list[str]:
         """Return the names of the parameters that were trained when the checkpoint was saved."""
         self._directory = directory
+        self._choose_files()
         self._run_on_all_replicas(self._read_metadata)
         metadata = self._replica.run_on_all_ranks(self._broadcast_metadata)[self._layout.worker_position]
         self._metadata = msgspec.convert(metadata, Metadata)
@@ -214,6 +261,49 @@ class CheckpointReader(_Participant):
             self._restore_object(name)
         self._run_on_all_replicas(self._restore_excluded)
         self._run_on_all_replicas(self._restore_worker)  # all wait for the slowest download, and not in a collective
+        if self._chosen_save is not None:
+            retention = self._retentions[self._directory.absolute()] = Retention([self._chosen_save])
+            retention.note_outcome(self._chosen_save, is_complete=not self._fallback_reason)
+
+    def _choose_files(self) -> None:
+        """Choose the latest checkpoint of replica 0 that all replicas have, or else its latest.
+
+        A process that has no file of it takes today's name, so that reading the file says what is wrong.
+        """
+        directory, index, worker = self._directory, self._layout.index, self._worker
+        found = saved_by(directory, index, self._replica.position)
+        if worker is not None and index == 0:
+            found = [saved for saved in found if saved.outer is not None]
+        whole = self._whole_in_replica(found)
+
+        def agree() -> str | None:
+            if worker is None:
+                return None
+            by_replica = worker.kvstore.group.all_gather(list(whole), "the saved checkpoints", list[str])
+            candidates = by_replica.get(0, [])
+            common = [name for name in candidates if all(name in names for names in by_replica.values())]
+            if common and common[0] != candidates[0] and self._layout.rank == 0:
+                log.warning("the latest checkpoint in %s lacks a replica's part: loading the one before it", directory)
+            return whole.get((common or candidates or [""])[0])
+
+        self._chosen_save = self._replica.run_on_all_ranks(agree)[0]
+        self._own_file, self._outer_file = self._file(directory), self._file(directory, OUTER)
+        if chosen := next((saved for saved in found if saved.save == self._chosen_save), None):
+            self._own_file, self._outer_file = chosen.path, chosen.outer or self._outer_file
+
+    def _whole_in_replica(self, found: Sequence[Saved]) -> dict[str, str]:
+        """Return the saves of which no process lacks its file, the latest first, by a name that all replicas share."""
+        ids = {saved.save: saved.metadata.checkpoint_id for saved in found}
+        sizes = {saved.save: saved.metadata.replica_size for saved in found}
+        ids_by_process = self._replica.run_on_all_ranks(lambda: ids)
+        whole: dict[str, str] = {}
+        for save, size in self._replica.leader_value(sizes).items():
+            # In a replica of another size, the followers get their leader's state.
+            needed = ids_by_process if size == self._replica.size else ids_by_process[:1]
+            if all(save in of_process for of_process in needed):
+                of_workers = needed[: self._layout.shards]
+                whole.setdefault(", ".join(of_process[save] for of_process in of_workers), save)
+        return whole
 
     def _run_on_all_replicas(self, action: Callable[[], None]) -> None:
         self._layout.run_on_all_replicas(action, "checkpoint", f"{self._directory} was not loaded")
@@ -221,8 +311,7 @@ class CheckpointReader(_Participant):
     def _read_metadata(self) -> None:
         if self._worker is None or self._layout.index:
             return
-        file = self._directory / self._first_name
-        self._metadata = _metadata_of(read_header(file), file)
+        self._metadata = metadata_of(read_header(self._own_file), self._own_file)
         saved, now = self._metadata.replica_size if self._metadata.sharded else 1, self._layout.shards
         if saved != now:
             reason = (
@@ -249,16 +338,16 @@ class CheckpointReader(_Participant):
         """Leave `_own` empty in a process that is to get another's state."""
         self._own = Checkpoint()
         self._run_on_all_replicas(self._read_as_worker)
-        saved_size = self._replica.leader_value(self._own.extra.get(_METADATA, {}).get("size"))
+        saved_size = self._replica.leader_value(self._own.extra.get(METADATA, {}).get("size"))
         self._run_on_all_replicas(partial(self._read_as_follower, saved_size))
 
     def _read_as_worker(self) -> None:
         if self._worker is None:
             return
         if self._layout.index == 0:
-            self._own = self._read_file(self._own_name)
+            self._own = self._read_file(self._own_file)
             self._validate(self._worker)
-            OuterFile.verify(self._directory / self._outer_name, self._metadata.outer_summary)
+            OuterFile.verify(self._outer_file, self._metadata.outer_summary)
         elif not self._fallback_reason:
             self._own = self._read_other_replica()
             self._validate(self._worker)
@@ -269,20 +358,19 @@ class CheckpointReader(_Participant):
 
     def _read_other_replica(self) -> Checkpoint:
         try:
-            return self._read_file(self._own_name)
+            return self._read_file(self._own_file)
         except CheckpointError as error:
             remedy = "Every process has to call save_checkpoint. With strict=False, all continue from replica 0's state"
-            raise CheckpointError(f"{error}. {remedy}", path=str(self._directory / self._own_name)) from error
+            raise CheckpointError(f"{error}. {remedy}", path=str(self._own_file)) from error
 
-    def _read_file(self, name: str) -> Checkpoint:
-        file = self._directory / name
+    def _read_file(self, file: Path) -> Checkpoint:
         checkpoint = read_checkpoint(file)
-        if _metadata_of(checkpoint, file).checkpoint_id != self._metadata.checkpoint_id:
+        if metadata_of(checkpoint, file).checkpoint_id != self._metadata.checkpoint_id:
             raise CheckpointError(f"{file} belongs to another checkpoint than the file of replica 0", path=str(file))
         return checkpoint
 
     def _validate(self, worker: Worker) -> None:
-        file = self._directory / self._own_name
+        file = self._own_file
         if name := worker.find_mismatch(self._metadata.trained_names):
             remedy = "Wrap and freeze the model as when saving"
             if name in self._parameters.excluded:
@@ -303,17 +391,18 @@ class CheckpointReader(_Participant):
         if self._worker is None:
             return
         self._own.arrays = {}
-        if self._layout.index:
-            with contextlib.suppress(CheckpointError):
-                self._own.registered = self._read_file(self._first_name).registered
-                self._own.registered.pop(EXCLUDED, None)
+        for saved in saved_by(self._directory, 0, self._replica.position) if self._layout.index else ():
+            if saved.metadata.outer_summary == self._metadata.outer_summary:
+                with contextlib.suppress(CheckpointError):
+                    self._own.registered = self._read_file(saved.path).registered
+                    self._own.registered.pop(EXCLUDED, None)
         for name in (PROGRESS, *self._objects):
             self._own.registered[name] = self._broadcast(self._worker.kvstore, self._own.registered.get(name))
 
     def _restore_object(self, name: str) -> None:
         """Load this process's state, or the leader's if it has none."""
         state = self._own.registered.pop(name, None)
-        source = f"{name!r} in {self._directory / self._own_name}"
+        source = f"{name!r} in {self._own_file}"
         if self._is_in_leader(self._objects[name]):
             self._run_on_all_replicas(partial(self._restore_shards, name, state, source))
             return
@@ -330,7 +419,7 @@ class CheckpointReader(_Participant):
                 deserialize_into(states, state, source)
 
     def _restore_excluded(self) -> None:
-        file = self._directory / self._own_name
+        file = self._own_file
         if EXCLUDED in self._own.registered:
             state = self._own.registered.pop(EXCLUDED)
             deserialize_into(ExcludedState(self._parameters), state, f"the excluded parameters in {file}")
@@ -348,8 +437,7 @@ class CheckpointReader(_Participant):
             store, retired = worker.kvstore, worker.release_keys()
             needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
             progress = self._own.registered.pop(PROGRESS)
-            outer = self._directory / self._outer_name
-            store.load(OuterFile(outer, self._metadata.outer_summary, self._own, needed, retired))
+            store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
             store.user_state = self._metadata.user_state
             worker.restore(deserialize(progress, str(self._directory)))
 
@@ -361,8 +449,7 @@ def _make_directory(directory: Path) -> None:
         raise CheckpointError(f"the directory {directory} cannot be created: {error}", path=str(directory)) from error
 
 
-def _metadata_of(checkpoint: Checkpoint, file: Path) -> Metadata:
-    with contextlib.suppress(msgspec.ValidationError):
-        if (metadata := msgspec.convert(checkpoint.extra.get(_METADATA), Metadata)).version == VERSION:
-            return metadata
-    raise CheckpointError(f"{file} is not version {VERSION} of a checkpoint of LocalSteps", path=str(file))
+def _settle(save: str, retention: Retention, directory: Path, replica: int, is_complete: bool) -> None:
+    """Remove what has become unnecessary, now that it is known whether all replicas have saved this checkpoint."""
+    retention.note_outcome(save, is_complete)
+    remove_previous(directory, replica, retention.kept())

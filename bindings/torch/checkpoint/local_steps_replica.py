@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
 from kvstore.bindings.torch.checkpoint.local_steps import CheckpointReader, CheckpointWriter
+from kvstore.bindings.torch.checkpoint.local_steps_files import Retention
 from kvstore.bindings.torch.parameters import Parameters, refused
 
 if TYPE_CHECKING:
@@ -31,6 +33,7 @@ class ReplicaCheckpoints:
         """The objects of which the leader has registered its own state for its followers too."""
         self._per_process = 0
         """How many `PerProcess` the leader has registered."""
+        self._retentions: dict[Path, Retention] = {}
         if parameters.excluded:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 
@@ -50,10 +53,12 @@ class ReplicaCheckpoints:
                 "this checkpoint lacks the state of the inner optimizer, which differs between replicas: pass the "
                 "optimizer when you save and load, or call local.register_state(optimizer)"
             )
-        return CheckpointWriter(self._layout, self._link, self._parameters, self._select(stateful_objects))
+        objects = self._select(stateful_objects)
+        return CheckpointWriter(self._layout, self._link, self._parameters, objects, self._retentions)
 
     def reader(self, stateful_objects: Sequence[Any]) -> CheckpointReader:
-        return CheckpointReader(self._layout, self._link, self._parameters, self._select(stateful_objects))
+        objects = self._select(stateful_objects)
+        return CheckpointReader(self._layout, self._link, self._parameters, objects, self._retentions)
 
     def _select(self, stateful_objects: Sequence[Any]) -> list[Any]:
         """Return the objects of a checkpoint: these, or else the registered ones. The model is saved in any case."""

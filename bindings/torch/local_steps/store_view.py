@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from os import PathLike, environ, fspath
 from typing import Any
 
 from kvstore.bindings.torch.local_steps.layout import Layout, saved_by_more
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.store import open_store
-from kvstore.errors import CheckpointError, ConfigError
+from kvstore.checkpoint import shard_files
+from kvstore.errors import CheckpointError, ConfigError, PeerLeftError, PeerLostError
 from kvstore.launchers.place import foreign_local_rank
 from kvstore.local.store import LocalStore
 from kvstore.store import KVStore
@@ -92,8 +95,12 @@ class StoreView:
     def save(self, path: str | PathLike[str]) -> None:
         """As `KVStore.save`. A job per shard has one set of files for each, PATH.shardN."""
         self._layout.replica.barrier("kvstore.save")
+        if self._layout.job_per_shard:
+            self._save_shard(path)
+            return
         with self._link.call():
-            self._save_as_worker(path)
+            if not self._layout.is_follower:
+                self._store.save(path)
 
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
@@ -110,9 +117,16 @@ class StoreView:
             raise AttributeError(f"a store has no attribute {name!r}")
         return getattr(self.store_of_all, name)
 
-    def _save_as_worker(self, path: str | PathLike[str]) -> None:
-        if not self._layout.is_follower:
-            self._store.save(self._file(path))
+    def _save_shard(self, path: str | PathLike[str]) -> None:
+        def in_first_process(action: Callable[[], None]) -> None:
+            action = action if self._layout.rank == 0 else lambda: None
+            with suppress(PeerLostError, PeerLeftError):  # `save` does without a replica that is gone
+                self._layout.run_on_all_replicas(action, "the shards' files", f"{fspath(path)} was not saved")
+
+        in_first_process(partial(shard_files.keep_previous, path))
+        with self._link.call():
+            self._store.save(shard_files.shard_file(path, self._layout.replica.position))
+        in_first_process(partial(shard_files.drop_previous, path))
 
     def _load_as_worker(self, path: str | PathLike[str]) -> None:
         layout = self._layout
@@ -123,7 +137,4 @@ class StoreView:
                 f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a worker. "
                 "To continue it, pass kvstore=kvstore.create('dist_sync') to LocalSteps", path=fspath(path),
             )  # fmt: skip
-        self._store.load(self._file(path))
-
-    def _file(self, path: str | PathLike[str]) -> str:
-        return fspath(path) + (f".shard{self._layout.replica.position}" if self._layout.job_per_shard else "")
+        self._store.load(shard_files.file_to_load(path, layout.replica.position) if layout.job_per_shard else path)

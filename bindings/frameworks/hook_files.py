@@ -1,0 +1,115 @@
+"""The files `codec_hook.MODEL.RANK.safetensors` that `Compressor` adds to a framework's checkpoint.
+
+No rank waits for another to save. So a file that is replaced stays (`kvstore/checkpoint/versions.py`) until the
+directory has a later step's file of every rank that is in it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, save_states
+from kvstore.checkpoint.format import MAX_HEADER
+from kvstore.checkpoint.layouts import staged
+from kvstore.checkpoint.versions import current_name, discard, previous_in, previous_versions, supersede, versions
+from kvstore.compat.torch_files import load_pickled
+from kvstore.errors import CheckpointError
+
+FILE_VERSION = 1
+
+
+class _Label(NamedTuple):
+    """Equal in the files of one checkpoint. `step` is None in those of earlier releases."""
+
+    step: int | None
+    ranks: int
+
+
+class HookFiles:
+    """The files of one model, whose `number` distinguishes it from others in the directory."""
+
+    def __init__(self, directory: Path, number: int) -> None:
+        self._directory, self._prefix = directory, f"codec_hook.{number}"
+
+    def write(self, rank: int, state: Mapping[str, Any], shards: int) -> None:
+        """`state` is the hook's. Raises CheckpointError."""
+        file = self._file(rank)
+        step = max((parameter["round"] for parameter in state["parameters"].values()), default=0)
+        try:
+            self._directory.mkdir(parents=True, exist_ok=True)
+            save_states({"version": FILE_VERSION, "hook": state, "shards": shards, "step": step}, staged(file))
+            supersede(staged(file), file)
+        except OSError as error:
+            raise CheckpointError(f"{file} cannot be written: {error}", path=str(file)) from error
+        finally:
+            discard([staged(file)])
+        previous = previous_in(self._directory, f"{self._prefix}.*")  # first, since other ranks may be saving
+        if (whole := _latest_whole(self._labelled())) is None:
+            discard(previous_versions(file)[1:])
+        else:
+            discard(version for version in previous if _label_of(version) != whole)
+
+    def by_rank(self) -> dict[int, Path]:
+        """Return the files of the latest step that all ranks have saved, or else each rank's latest."""
+        files = self._numbered("pt")  # the current format takes precedence
+        files |= {rank: versions(file)[0] for rank, file in self._numbered("safetensors").items() if versions(file)}
+        labelled = self._labelled()
+        if (whole := _latest_whole(labelled)) is not None:
+            files |= {rank: by_label[whole] for rank, by_label in labelled.items() if whole in by_label}
+        return files
+
+    def _file(self, rank: int) -> Path:
+        return self._directory / f"{self._prefix}.{rank}.safetensors"
+
+    def _numbered(self, suffix: str) -> dict[int, Path]:
+        files = {file.name.split(".")[2]: file for file in self._directory.glob(f"{self._prefix}.*.{suffix}")}
+        return {int(rank): current_name(file) for rank, file in files.items() if rank.isdecimal()}
+
+    def _labelled(self) -> dict[int, dict[_Label | None, Path]]:
+        """Return the versions of each rank's file, the latest first."""
+        labelled: defaultdict[int, dict[_Label | None, Path]] = defaultdict(dict)
+        for rank, file in self._numbered("safetensors").items():
+            for version in versions(file):
+                labelled[rank].setdefault(_label_of(version), version)
+        return labelled
+
+
+def read_hook_file(path: Path) -> tuple[dict[str, Any], int]:
+    """Return the hook's state in a file, and the number of the model's shards. Raises CheckpointError."""
+    if path.suffix == ".pt":
+        state, shards = load_pickled(path, str(path)), 1
+    else:
+        try:
+            saved = deserialize(path.read_bytes(), str(path))
+        except OSError as error:
+            raise CheckpointError(f"{path} cannot be read: {error}", path=str(path)) from error
+        if not isinstance(saved, dict) or saved.get("version") != FILE_VERSION:
+            text = f"{path} is not version {FILE_VERSION} of a hook's file: upgrade gradkv if a later release wrote it"
+            raise CheckpointError(text, path=str(path))
+        state, shards = saved.get("hook"), saved.get("shards", 1)
+    if not (isinstance(state, dict) and state.keys() >= {"memory", "rank", "world_size"}):
+        raise CheckpointError(f"{path} cannot be read: it does not contain the state of a hook", path=str(path))
+    return state, shards
+
+
+def _latest_whole(labelled: Mapping[int, Mapping[_Label | None, Path]]) -> _Label | None:
+    for label in labelled[min(labelled)] if labelled else ():
+        # Files of higher ranks are left from a larger job.
+        if label is not None and all(label in labelled[rank] for rank in labelled if rank < label.ranks):
+            return label
+    return None
+
+
+def _label_of(path: Path) -> _Label | None:
+    """Read only the header, since error feedback has the model's size. Return None if that fails."""
+    try:
+        with path.open("rb") as file:
+            header = file.read(min(int.from_bytes(file.read(8), "little"), MAX_HEADER))
+        saved = json.loads(json.loads(header)["__metadata__"]["plain"])["state"]
+        return _Label(saved.get("step"), int(saved["hook"]["world_size"] * saved.get("shards", 1)))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):
+        return None

@@ -1,0 +1,131 @@
+"""The files of `LocalSteps.save_checkpoint`: their names, and which previous versions stay.
+
+All files have the format of `kv.save`. Each process reads and writes only its own, so they need no shared file system:
+
+- `local_steps.R.P.safetensors`, of process P of replica R: its buffers, excluded parameters and stateful objects. A
+  worker adds its weights, step count and codec state. Under DDP, only the leader saves what is equal in the replica.
+  A leader that gathers a sharded model saves the whole weights, and each process's state of the objects with shards.
+- `local_steps.outer.P.safetensors`, of replica 0's workers: the global weights and the outer optimizer.
+
+Three things tie them together. The files that a replica writes in one call have the same `Checkpoint.save`, which is
+empty in older files. Those of all replicas have the same `checkpoint_id`. Replica 0 records its outer file's digest.
+A save keeps the files that it replaces (`kvstore/checkpoint/versions.py`) until all replicas are known to have saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from kvstore.checkpoint.format import Checkpoint, read_header
+from kvstore.checkpoint.versions import discard, previous_in, versions
+from kvstore.errors import CheckpointError
+
+VERSION = 1
+PATTERN = "local_steps.*.safetensors"
+OUTER = "outer"
+METADATA = "local steps"
+"""The entry of `Checkpoint.extra` that holds the `Metadata`."""
+
+
+class Metadata(msgspec.Struct, omit_defaults=True):
+    """Describes one process's file. Only the workers of replica 0 set the fields that have defaults."""
+
+    version: int
+    replicas: int
+    replica_size: int = msgspec.field(name="size")
+    sharded: bool
+    """Whether each process was a worker, of a job for its shard."""
+    checkpoint_id: str = msgspec.field(name="identity")
+    """Equal in all files of one checkpoint, or with `sharded` in those of one shard."""
+    outer_summary: dict[str, Any] = msgspec.field(name="outer", default_factory=dict)
+    user_state: dict[str, Any] = {}
+    trained_names: list[str] = msgspec.field(name="trained", default_factory=list)
+
+
+class Saved(NamedTuple):
+    """One version of a process's file. `outer` is the outer file that belongs to it, if there is one."""
+
+    path: Path
+    save: str
+    metadata: Metadata
+    outer: Path | None
+
+
+def file_of(directory: Path, replica: int | str, position: int) -> Path:
+    """`replica` is its number, or `OUTER`."""
+    return directory / PATTERN.replace("*", f"{replica}.{position}")
+
+
+def metadata_of(checkpoint: Checkpoint, file: Path) -> Metadata:
+    with contextlib.suppress(msgspec.ValidationError):
+        if (metadata := msgspec.convert(checkpoint.extra.get(METADATA), Metadata)).version == VERSION:
+            return metadata
+    raise CheckpointError(f"{file} is not version {VERSION} of a checkpoint of LocalSteps", path=str(file))
+
+
+def saved_by(directory: Path, replica: int, position: int) -> list[Saved]:
+    """Return the versions of a process's file whose headers can be read, the latest first."""
+    outer_by_digest: dict[str, Path] = {}
+    for file in versions(file_of(directory, OUTER, position)) if replica == 0 else ():
+        with contextlib.suppress(CheckpointError):
+            outer_by_digest.setdefault(read_header(file).digest, file)
+    found = []
+    for file in versions(file_of(directory, replica, position)):
+        with contextlib.suppress(CheckpointError):
+            header = read_header(file)
+            metadata = metadata_of(header, file)
+            outer = outer_by_digest.get(metadata.outer_summary.get("digest", ""))
+            found.append(Saved(file, header.save, metadata, outer))
+    return found
+
+
+def remove_previous(directory: Path, replica: int, kept: Collection[str]) -> None:
+    """Remove the previous versions of a replica's files that this process sees, except those of the saves in `kept`."""
+    owners = (replica, OUTER) if replica == 0 else (replica,)
+    previous = [file for owner in owners for file in previous_in(directory, PATTERN.replace("*", f"{owner}.*"))]
+    needed: set[Path | None] = set()
+    for position in {file.name.split(".")[2] for file in previous}:
+        for saved in saved_by(directory, replica, int(position)):
+            if saved.save in kept:
+                needed |= {saved.path, saved.outer}
+    discard(file for file in previous if file not in needed)
+
+
+class Retention:
+    """Decides which of a replica's saves in one directory have to stay. They are at most three, besides a new one.
+
+    All replicas keep the latest save that they know to be complete, so they always have one in common.
+    """
+
+    def __init__(self, found: Sequence[str]) -> None:
+        """`found`: the saves in the directory, the latest first. Older ones were removed only for a complete one."""
+        self._complete = found[-1] if found else None
+        self._later: list[tuple[str, int | None]] = [(save, None) for save in found[:1]]
+        """Each with the number of rounds that had begun, the latest last."""
+
+    def kept(self) -> list[str]:
+        complete = [] if self._complete is None else [self._complete]
+        return complete + [save for save, _ in self._later]
+
+    def note_saved(self, save: str, rounds: int) -> None:
+        if self._complete is None:
+            self._complete = save  # there is nothing better to keep
+        # The round in flight may yet show all replicas that the last save before it is complete.
+        before_round = [entry for entry in self._later if entry[1] != rounds]
+        self._later = [*before_round[-1:], (save, rounds)]
+
+    def note_outcome(self, save: str, is_complete: bool) -> None:
+        """Note whether all replicas have saved their part. The outcomes of earlier saves do not come any more."""
+        saves = [later for later, _ in self._later]
+        if save not in saves:
+            return
+        self._later = self._later[saves.index(save) :]
+        if is_complete:
+            self._complete = save
+        elif self._complete == save:
+            self._complete = None

@@ -1,0 +1,63 @@
+"""Makes one checkpoint of the files PATH.shardN, which separate jobs save, one for each shard of a model.
+
+Each job's `save` is atomic, but they do not end together. So one process first links the existing files into the
+directory PATH.previous-shards, and removes that once all jobs have saved. While it exists, it is the checkpoint.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import shutil
+from pathlib import Path
+
+from kvstore.checkpoint.format import rename, replaced
+from kvstore.checkpoint.layouts import staged
+from kvstore.errors import CheckpointError
+
+
+def shard_file(path: str | os.PathLike[str], shard: int) -> Path:
+    return Path(f"{os.fspath(path)}.shard{shard}")
+
+
+def file_to_load(path: str | os.PathLike[str], shard: int) -> Path:
+    file, previous = shard_file(path, shard), _previous(path)
+    return previous / file.name if previous.is_dir() else file
+
+
+def keep_previous(path: str | os.PathLike[str]) -> None:
+    """Call it before any job saves. Raises CheckpointError."""
+    previous = _previous(path)
+    shutil.rmtree(staged(previous), ignore_errors=True)  # of a process that was killed
+    files = list(previous.parent.glob(glob.escape(previous.stem) + ".shard[0-9]*"))
+    if not files or previous.is_dir():
+        return
+    try:
+        staged(previous).mkdir()
+        for file in files:
+            _link(file, staged(previous) / file.name)
+        rename(staged(previous), previous)
+    except OSError as error:
+        raise CheckpointError(f"{previous} cannot be written: {error}", path=str(previous)) from error
+    finally:
+        shutil.rmtree(staged(previous), ignore_errors=True)
+
+
+def drop_previous(path: str | os.PathLike[str]) -> None:
+    """Call it once all jobs have saved. Raises CheckpointError."""
+    previous = _previous(path)
+    if previous.is_dir():
+        rename(previous, staged(previous))
+        shutil.rmtree(staged(previous), ignore_errors=True)
+
+
+def _previous(path: str | os.PathLike[str]) -> Path:
+    return Path(f"{os.fspath(path)}.previous-shards")
+
+
+def _link(file: Path, link: Path) -> None:
+    try:
+        os.link(file, link)
+    except OSError:  # some file systems have no hard links
+        with file.open("rb") as source, replaced(link) as copy:
+            shutil.copyfileobj(source, copy)

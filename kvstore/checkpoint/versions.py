@@ -1,0 +1,58 @@
+"""Earlier versions of a file, for checkpoints whose files are written by processes that do not wait for each other.
+
+Such a process cannot know that the others will succeed. So it does not overwrite NAME.EXT, but renames it to
+NAME.previous-N.EXT, and removes that once a later checkpoint is known to be complete. A loader looks at all versions,
+and takes those of the latest checkpoint that has all its files.
+"""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from kvstore.checkpoint.format import rename
+
+_PREVIOUS = re.compile(r"(.+)\.previous-([0-9]+)(\.[^.]+)")
+
+
+def supersede(file: Path, path: Path) -> None:
+    """Rename a complete `file` to `path`, and keep the file that is there as a version. Raises CheckpointError."""
+    if path.is_file():
+        number = max(map(_number, previous_versions(path)), default=0) + 1
+        rename(path, path.with_suffix(f".previous-{number}{path.suffix}"))
+    rename(file, path)
+
+
+def versions(path: Path) -> list[Path]:
+    """Return the file, if it exists, and its previous versions. The latest is first."""
+    return [*path.parent.glob(glob.escape(path.name)), *previous_versions(path)]
+
+
+def previous_versions(path: Path) -> list[Path]:
+    found = previous_in(path.parent, f"{glob.escape(path.stem)}.*")
+    return sorted((file for file in found if current_name(file) == path), key=_number, reverse=True)
+
+
+def previous_in(folder: Path, pattern: str) -> list[Path]:
+    """Return those files that match a pattern of `glob` and are previous versions."""
+    return [file for file in folder.glob(pattern) if _PREVIOUS.fullmatch(file.name)]
+
+
+def current_name(version: Path) -> Path:
+    """Return the path of which this is a version."""
+    match = _PREVIOUS.fullmatch(version.name)
+    return version if match is None else version.with_name(match[1] + match[3])
+
+
+def discard(files: Iterable[Path]) -> None:
+    """Remove files that no loader needs. One that cannot be removed only takes room, and is left to the next save."""
+    for file in files:
+        with suppress(OSError):
+            file.unlink()
+
+
+def _number(version: Path) -> int:
+    return int(version.stem.rpartition("-")[2])
