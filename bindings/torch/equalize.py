@@ -12,7 +12,7 @@ import msgspec
 import torch
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import MismatchError, PeerLostError
-from kvstore.group.group import Gathered, Group, ranks_like_root
+from kvstore.group.group import Gathered, Group
 from kvstore.shared_types import Role
 from torch import Tensor, nn
 
@@ -23,7 +23,7 @@ BATCH_BYTES = 2**26
 
 
 class Equalized(NamedTuple):
-    """`differed` names the tensors that were not equal on all ranks. `is_root`: this rank's values were used."""
+    """`differed` names the tensors that were not equal on all ranks. `is_root` is true on one rank."""
 
     differed: list[str]
     is_root: bool
@@ -34,30 +34,56 @@ class _Summary(msgspec.Struct, array_like=True):
     """A checksum of the names, the dtypes, and the shapes that are fixed."""
     checksums: list[int]
     buffer_shapes: dict[str, list[int]]
+    with_nan: set[int]
+    """Indices into `checksums`, as are those below."""
+    stale: set[int]
 
 
-def equalize(group: Group, tensors: Mapping[str, Tensor], topic: str, always: Collection[str] = ()) -> Equalized:
-    """Give all ranks the root's values, in place. Buffers also get the root's shapes.
+def equalize(
+    group: Group, tensors: Mapping[str, Tensor], topic: str, always: Collection[str] = (), stale: Collection[str] = ()
+) -> Equalized:
+    """Give all ranks the values of one, in place. Buffers also get its shapes.
+
+    The source of each tensor is the root. If its values contain NaN or are stale, it is the next rank with better ones.
 
     Args:
         tensors: with the same names on all ranks. Those without dense elements are left alone.
-        always: names that the root sends even if all ranks have them, for a worker that makes this call late.
+        always: names that are sent even if all ranks have them, for a worker that makes this call late.
+        stale: names of which this rank's values are to be used only if no other rank has good ones.
 
     Raises:
         MismatchError: the ranks' tensors differ in name, dtype or shape. Nothing has changed.
     """
     tensors = {name: tensor for name, tensor in tensors.items() if has_elements(tensor)}
     while True:
-        own = _summarize(tensors)
+        own = _summarize(tensors, stale)
         summaries = group.all_gather(own, topic, _Summary)
         if not summaries:
             return Equalized([], is_root=False)
+        _check_layouts(summaries, group.rank, own, topic)
+        sources = [_source(summaries, index) for index in range(len(tensors))]
         try:
-            return _equalize(group, tensors, topic, always, own, summaries)
+            return _equalize(group, tensors, topic, always, own, summaries, sources)
         except PeerLostError as error:
-            # In a job that continues without the root, the next rank takes over. In others the all-gather raises.
-            if (error.role, error.rank) != (Role.WORKER, summaries.root):
+            # In a job that continues without a source, the next rank takes over. In others the all-gather raises.
+            if error.role != Role.WORKER or error.rank not in sources:
                 raise
+
+
+def _check_layouts(summaries: Gathered[_Summary], own_rank: int, own: _Summary, topic: str) -> None:
+    root = summaries.root
+    for rank, summary in [*summaries.items(), (own_rank, own)]:
+        if summary.layout != summaries[root].layout:
+            raise MismatchError(
+                f"rank {rank} and rank {root} have tensors of different names, dtypes or shapes in {topic}: all ranks "
+                "need the same model, and if it is sharded, as many devices on each machine",
+                rank=rank,
+            )
+
+
+def _source(summaries: Gathered[_Summary], index: int) -> int:
+    """Return the first of the ranks with the best values. Infinity is no fault: masks and observers have it."""
+    return min(summaries, key=lambda rank: (index in summaries[rank].with_nan, index in summaries[rank].stale))
 
 
 def _equalize(
@@ -67,62 +93,66 @@ def _equalize(
     always: Collection[str],
     own: _Summary,
     summaries: Gathered[_Summary],
+    sources: list[int],
 ) -> Equalized:
-    root, wanted = summaries.root, summaries[summaries.root]
-    is_root = group.rank == root and not summaries.is_late
-    for rank, summary in [*summaries.items(), (group.rank, own)]:
-        if summary.layout != wanted.layout:
-            raise MismatchError(
-                f"rank {rank} and rank {root} have tensors of different names, dtypes or shapes in {topic}: all ranks "
-                "need the same model, and if it is sharded, as many devices on each machine",
-                rank=rank,
-            )
+    lacking: dict[str, set[int]] = {}
+    outdated: set[str] = set()
+    targets_by_source: dict[int, dict[str, Tensor]] = {}
+    for index, (name, source) in enumerate(zip(tensors, sources, strict=True)):
+        wanted = summaries[source]
+        lacking[name] = {rank for rank in summaries if summaries[rank].checksums[index] != wanted.checksums[index]}
+        if own.checksums[index] != wanted.checksums[index]:
+            outdated.add(name)
+        # What is sent depends on the gathered summaries alone, so that a late rank expects the same batches.
+        if lacking[name] or name in always:
+            target = tensors[name]
+            # A buffer keeps its shape until the values have arrived, because the source may be lost before.
+            if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
+                target = target.new_empty(wanted.buffer_shapes[name])
+            targets_by_source.setdefault(source, {})[name] = target
 
-    holders = ranks_like_root(Gathered({rank: summary.checksums for rank, summary in summaries.items()}))
-    lacking = {name: summaries.keys() - ranks for name, ranks in zip(tensors, holders, strict=True)}
-    stale = {name for name, a, b in zip(tensors, own.checksums, wanted.checksums, strict=True) if a != b}
-    # What is sent depends on the gathered summaries alone, so that a late rank expects the same batches.
+    for source, targets in targets_by_source.items():
+        for names in _batches(targets):
+            batch = [as_stored(targets[name]) for name in names]
+            receivers = set[int]().union(*(lacking[name] for name in names))
+            if not outdated.isdisjoint(names):
+                receivers.add(group.rank)
+            data = None
+            if group.rank == source and not summaries.is_late:
+                data = torch.cat([_as_bytes(tensor) for tensor in batch]).numpy()
+            sizes = [tensor.nbytes for tensor in batch]
+            for received in group.transfer(data, {source: sum(sizes)}, receivers, topic).values():
+                for tensor, part in zip(batch, torch.from_numpy(received).split(sizes), strict=True):
+                    tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
+                for name in names:
+                    if targets[name] is not tensors[name]:
+                        tensors[name].resize_(targets[name].shape).copy_(targets[name])
+
     sent = [name for name in tensors if lacking[name] or name in always]
-    # A buffer keeps its shape until the values have arrived, because the root may be lost before.
-    targets = {name: tensors[name] for name in sent}
-    for name in sent:
-        if own.buffer_shapes.get(name) != wanted.buffer_shapes.get(name):
-            targets[name] = tensors[name].new_empty(wanted.buffer_shapes[name])
-
-    for names in _batches(targets):
-        batch = [as_stored(targets[name]) for name in names]
-        receivers = set[int]().union(*(lacking[name] for name in names))
-        if not stale.isdisjoint(names):
-            receivers.add(group.rank)
-        data = None
-        if is_root:
-            data = torch.cat([_as_bytes(tensor) for tensor in batch]).numpy()
-        sizes = [tensor.nbytes for tensor in batch]
-        for received in group.transfer(data, {root: sum(sizes)}, receivers, topic).values():
-            for tensor, part in zip(batch, torch.from_numpy(received).split(sizes), strict=True):
-                tensor.copy_(part.clone().view(tensor.dtype).view(tensor.shape))  # the clone is aligned
-            for name in names:
-                if targets[name] is not tensors[name]:
-                    tensors[name].resize_(targets[name].shape).copy_(targets[name])
-
-    if missed := stale.difference(sent):
+    if missed := outdated.difference(sent):
         text = "rank %d joined too late for %s, so its %r differs from the other ranks'"
         log.warning(text, group.rank, topic, min(missed))
-    return Equalized([name for name in sent if lacking[name] or name in stale], is_root)
+    is_root = group.rank == summaries.root and not summaries.is_late
+    return Equalized([name for name in sent if lacking[name] or name in outdated], is_root)
 
 
-def _summarize(tensors: Mapping[str, Tensor]) -> _Summary:
-    layout, checksums, buffer_shapes = [], [], {}
-    for name, tensor in tensors.items():
+def _summarize(tensors: Mapping[str, Tensor], stale: Collection[str]) -> _Summary:
+    layout, summary = [], _Summary(0, [], {}, set(), set())
+    for index, (name, tensor) in enumerate(tensors.items()):
         stored = as_stored(tensor)
-        shape = repr(tuple(stored.shape))
-        checksums.append(zlib.crc32(_as_bytes(stored).numpy().data, zlib.crc32(shape.encode())))
+        shape, data = repr(tuple(stored.shape)), _as_bytes(stored)
+        summary.checksums.append(zlib.crc32(data.numpy().data, zlib.crc32(shape.encode())))
+        if stored.is_floating_point() and stored.numel() and data.view(stored.dtype).isnan().any():
+            summary.with_nan.add(index)
+        if name in stale:
+            summary.stale.add(index)
         if _may_grow(tensor):
-            buffer_shapes[name] = list(tensor.shape)
+            summary.buffer_shapes[name] = list(tensor.shape)
             layout.append(f"{name} {tensor.dtype}")
         else:
             layout.append(f"{name} {tensor.dtype} {shape}")
-    return _Summary(zlib.crc32(repr(layout).encode()), checksums, buffer_shapes)
+    summary.layout = zlib.crc32(repr(layout).encode())
+    return summary
 
 
 def _may_grow(tensor: Tensor) -> bool:
