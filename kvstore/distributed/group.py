@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
+from itertools import islice
 from typing import cast
 
+import msgspec
 import numpy as np
 
 from kvstore.config import Config
 from kvstore.distributed.calls import Calls
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
 from kvstore.distributed.settings import to_all_servers
-from kvstore.errors import PeerLostError
+from kvstore.errors import PeerLostError, ServerError
 from kvstore.group.group import Gathered, Group
 from kvstore.network.messages import AllGather, AllGathered, DropParcel, GetPiece, PutPiece
 from kvstore.runtime.state_machine import SCHEDULER, server_address
@@ -26,6 +29,11 @@ from kvstore.shared_types import Role
 from kvstore.values.dtypes import NDArray
 
 PIECE_BYTES = 2**20
+POSTED_PIECES = 16
+"""`post` reports its progress after so many pieces."""
+POLL_SECONDS = 0.05
+FETCH_PATIENCE = 60.0
+"""Seconds for which `fetch` waits for the sender's next report, at most half of the store's timeout."""
 
 
 class StoreGroup(Group):
@@ -44,6 +52,7 @@ class StoreGroup(Group):
         self.size = config.num_workers
         self._calls = calls
         self._num_servers = config.num_servers
+        self._patience = min(FETCH_PATIENCE, config.timeout / 2)
         self._locked = locked
         self._admits_joiners = admits_joiners
         self._round: int | None = None
@@ -106,6 +115,42 @@ class StoreGroup(Group):
                     if is_sender:
                         self._drop(parcel)
         return received
+
+    def post(self, parcel: str, content: Callable[[], NDArray]) -> None:
+        """Leave bytes on the servers for `fetch`, until a parcel of another round arrives. It waits for no worker."""
+        self._report(parcel, -1, 0)  # making the content takes time too
+        data = content()
+        requests = self._put_requests(parcel, data)
+        with self._locked(), self._calls.showing(f"sending {parcel}", len(data)):
+            for start in range(0, len(data), POSTED_PIECES * PIECE_BYTES):
+                self._calls.run_in_waves(f"sending {parcel}", islice(requests, POSTED_PIECES))
+                self._report(parcel, len(data), min(len(data), start + POSTED_PIECES * PIECE_BYTES))
+
+    def fetch(self, parcel: str, is_sender_present: Callable[[], bool]) -> NDArray | None:
+        """Return the bytes of another worker's `post`. None: that worker has gone, or makes no progress with it."""
+        message = GetPiece(sequence=0, rank=self.rank, parcel=f"{parcel}, progress", piece=0, optional=True)
+        last_report, deadline = b"", time.monotonic() + self._patience
+        while True:
+            may_come = is_sender_present() and time.monotonic() < deadline
+            with self._locked():
+                ((_, frames),) = self._calls.run(f"waiting for {parcel}", [Request(server_address(0), message)])
+            report = bytes(frames[0])
+            if report and report != last_report:
+                last_report, deadline = report, time.monotonic() + self._patience
+                size, arrived = msgspec.json.decode(report, type=tuple[int, int])
+                if arrived == size:
+                    break
+            elif not may_come:
+                return None
+            time.sleep(POLL_SECONDS)
+        with self._locked(), contextlib.suppress(ServerError):  # a later parcel has taken its place
+            return self._download(parcel, size, parcel)
+        return None
+
+    def _report(self, parcel: str, size: int, arrived: int) -> None:
+        report = np.frombuffer(msgspec.json.encode((size, arrived)), np.uint8)
+        with self._locked():
+            self._calls.run_in_waves(f"sending {parcel}", self._put_requests(f"{parcel}, progress", report))
 
     def _pieces(self, size: int) -> Iterator[tuple[int, str, slice]]:
         """Yield the number, the server and the bytes of each piece of a parcel."""

@@ -22,7 +22,7 @@ from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import RowPush
 from kvstore.errors import ConfigError, NonFiniteError
 from kvstore.shared_types import Key
-from kvstore.values.contribution import Contribution, PseudoGradient
+from kvstore.values.contribution import Contribution, Exempt, PseudoGradient
 from kvstore.values.dtypes import is_float
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import LeftOut
@@ -39,7 +39,9 @@ def prepare_round(
             key.has_aborted_residual = False
     contribution = _note_contribution(dense, policy)
     if contribution is not None and contribution.error is not None:
-        return [WithheldPush(key, contribution.error) for key, _ in gradients]
+        exempt = {key: arrays for key, arrays in dense.items() if key.contribution is None}
+        pushes = _dense_pushes(exempt, policy, on_device, limit)
+        return [pushes.get(key) or WithheldPush(key, contribution.error) for key, _ in gradients]
     pushes = _dense_pushes(dense, policy, on_device, limit)
     for key, arrays in gradients:
         if isinstance(key, RowKey):
@@ -119,8 +121,8 @@ def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: Compressi
     contribution = next((value.contribution for value in values if isinstance(value, PseudoGradient)), None)
     if contribution and policy and any(make_codec(params).accumulates for params in policy.all_params()):
         contribution = None
-    for key in dense:
-        key.contribution = contribution
+    for key, arrays in dense.items():
+        key.contribution = None if isinstance(arrays[0], Exempt) else contribution
     if contribution is not None:
         contribution.on_discard = partial(_discard, WeakSet(dense), contribution.magnitude.norm)
     return contribution

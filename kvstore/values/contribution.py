@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import numpy as np
+
 from kvstore.compression.copies import LazyDifference
 from kvstore.errors import NonFiniteError
 from kvstore.values.dtypes import NDArray
@@ -13,7 +15,10 @@ from kvstore.values.magnitude import Magnitude
 
 @dataclass(eq=False)
 class Contribution:
-    """All keys of one `pushpull`. Each of their chunks carries `magnitude`, so all servers reach the same verdict."""
+    """The keys of one `pushpull`, unless their value is `Exempt`.
+
+    Each of their chunks carries `magnitude`, so all servers reach the same verdict.
+    """
 
     magnitude: Magnitude
     error: NonFiniteError | None = None
@@ -28,6 +33,10 @@ class Contribution:
         if self.on_discard is not None:
             self.on_discard()
         self.on_discard = None
+
+
+class Exempt(np.ndarray):
+    """A view of a pushed array that counts even if the contribution of its call is left out."""
 
 
 class PseudoGradient(LazyDifference):

@@ -15,7 +15,7 @@ from kvstore.shared_types import Frame
 
 
 class Mailbox:
-    """One server's pieces. No request waits: receivers ask only after the sender has reported that all have arrived."""
+    """One server's pieces. No request waits: receivers ask for data once the sender has reported its arrival."""
 
     def __init__(self) -> None:
         self._parcels: dict[str, dict[int, bytes]] = {}
@@ -44,6 +44,8 @@ class Mailbox:
 
     def _get(self, message: GetPiece) -> bytes:
         piece = self._parcels.get(message.parcel, {}).get(message.piece)
+        if piece is None and message.optional:
+            return b""
         if piece is None:
             raise ServerError(
                 f"rank {message.rank} asked for {message.parcel} too late: the other workers are at later "

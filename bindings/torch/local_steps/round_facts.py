@@ -6,13 +6,15 @@ from enum import IntEnum
 
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
+from kvstore.values.contribution import Exempt
+from kvstore.values.dtypes import NDArray
 
 
 class Fact(IntEnum):
     """The columns of the table. Each is 0 until the worker sets it."""
 
     PRESENT = 0
-    """Always 1. The row of a slot that is vacant, or whose worker was lost or late, is all zeros."""
+    """1, or more for a request; see `Handover`. The row of a vacant slot, or of a lost or late worker, is all zeros."""
     CHECKPOINT_ROUND = 1
     CHECKPOINT_STEP = 2
     """One more than the step count at the last `save_checkpoint`."""
@@ -28,6 +30,10 @@ class RoundFacts(Piggyback):
         self._rank = store.rank
         self.set(Fact.PRESENT, 1)
 
+    def before_round(self) -> NDArray:
+        """A faulty worker's row counts too, since it may have a request for help."""
+        return self.own.view(Exempt)
+
     def set(self, fact: Fact, value: int) -> None:
         """Send this value with every round from now on."""
         self.own[self._rank, fact] = value
@@ -38,5 +44,5 @@ class RoundFacts(Piggyback):
         self.result[:, fact] = 0
 
     def received(self, fact: Fact) -> dict[int, int]:
-        """Return the values of the workers that counted in the last completed round, by rank."""
+        """Return the values of the workers that took part in the last completed round, by rank."""
         return {rank: int(row[fact]) for rank, row in enumerate(self.result) if row[Fact.PRESENT]}

@@ -48,10 +48,11 @@ class PutPiece(WorkerRequest, frozen=True, kw_only=True, tag="put_piece"):
 
 
 class GetPiece(WorkerRequest, frozen=True, kw_only=True, tag="get_piece"):
-    """Answered by Piece."""
+    """Answered by Piece. If an `optional` piece is not there, its frame is empty."""
 
     parcel: str
     piece: Count
+    optional: bool = False
 
 
 class Piece(Tagged, frozen=True, kw_only=True, tag="piece"):
