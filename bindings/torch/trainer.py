@@ -120,6 +120,7 @@ class Trainer:
         self._updates = store.joined_at  # how many updates the store's optimizer has made, for its schedule
         broadcast_tensors(store, self._parameters.frozen)
         self._registered_state = RegisteredState(self._keys, self._parameters, replicated=self.optimizer is not None)
+        self._registered_state.add_frozen(self._parameters.frozen)
         if self.optimizer is not None:
             self._registered_state.add(self.optimizer)
         if isinstance(params, torch.nn.Module):

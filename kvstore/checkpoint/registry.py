@@ -29,7 +29,7 @@ class Entry:
     Attributes:
         label: names it in messages.
         replicated: its state is equal on all ranks, so only one of them saves it.
-        serialize: returns its state for `save`.
+        serialize: returns its state for `save`. An entry without `restore` may return None, and is left out then.
         restore: loads a state, given a description of its source. None leaves that to an `after_load` method.
         serialize_periodic: returns its state for a periodic checkpoint; None leaves it out of those. For a replicated
             object it may reuse memory, since it is not called again before its last result is written.
@@ -37,9 +37,9 @@ class Entry:
 
     label: str
     replicated: bool
-    serialize: Callable[[], NDArray]
+    serialize: Callable[[], NDArray | None]
     restore: Callable[[NDArray, str], None] | None = None
-    serialize_periodic: Callable[[], NDArray] | None = None
+    serialize_periodic: Callable[[], NDArray | None] | None = None
 
 
 class Registry:
@@ -75,9 +75,11 @@ class Registry:
             serialize = entry.serialize_periodic if periodic else entry.serialize
             if serialize is not None and entry.replicated == replicated and (names is None or name in names):
                 try:
-                    states[name] = serialize()
+                    state = serialize()
                 except KVStoreError as error:
                     raise CheckpointError(f"the state of {entry.label} cannot be saved: {error}") from error
+                if state is not None:
+                    states[name] = state
         return states
 
     @contextlib.contextmanager
@@ -86,7 +88,9 @@ class Registry:
         with contextlib.ExitStack() as undo:
             for name, entry in list(self._entries.items()):
                 if entry.restore is not None and name in checkpoint.registered:
-                    undo.callback(entry.restore, entry.serialize(), "its previous state")
+                    previous = entry.serialize()
+                    assert previous is not None
+                    undo.callback(entry.restore, previous, "its previous state")
                     entry.restore(checkpoint.registered[name], f"the entry for {entry.label} in {source}")
             yield
             undo.pop_all()

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, is_shareable, persistent_buffers
@@ -20,33 +22,43 @@ from kvstore.bindings.torch.checkpoint.serialize import (
     stored_name,
     warn_of_other_replica,
 )
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.parameters import Parameters, is_sharded
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 
 if TYPE_CHECKING:
+    from kvstore.bindings.torch.local_steps.link import WorkerLink
     from kvstore.bindings.torch.local_steps.replica import Replica
     from kvstore.bindings.torch.local_steps.requests import Requests
 
 log = logging.getLogger("kvstore")
 
 _SOURCE = "the checkpoint of its replica"
+_MODIFIED_EXCLUDED: WeakKeyDictionary[Parameters, ModifiedFrozen] = WeakKeyDictionary()
+"""Since the first `ExcludedState` of these parameters, which is created with their binding."""
 
 
 class ExcludedState:
-    """The trained parameters and the buffers that belong to one rank. Another rank's never take their place."""
+    """The trained or modified parameters and the buffers of one rank. Another rank's never take their place."""
 
     def __init__(self, parameters: Parameters) -> None:
         self._parameters = parameters
+        if parameters not in _MODIFIED_EXCLUDED:
+            frozen = {name: tensor for name, tensor in parameters.excluded.items() if not tensor.requires_grad}
+            _MODIFIED_EXCLUDED[parameters] = ModifiedFrozen(frozen, parameters.tensors.values)
+            _MODIFIED_EXCLUDED[parameters].record(frozen)
+        self._modified = _MODIFIED_EXCLUDED[parameters]
 
     def state_dict(self) -> dict[str, Any]:
-        buffers = persistent_buffers(self._parameters.source)
-        tensors = {name: t for name, t in self._parameters.excluded.items() if t.requires_grad or name in buffers}
+        untrained = {*persistent_buffers(self._parameters.source), *self._modified.find()}
+        tensors = {name: t for name, t in self._parameters.excluded.items() if t.requires_grad or name in untrained}
         return NamedTensors(lambda: tensors).state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         tensors = {name: self._parameters.excluded[name] for name, _ in state["tensors"]}
         NamedTensors(lambda: tensors).load_state_dict(state)
+        self._modified.add(tensors)
 
 
 class PerProcess:
@@ -59,7 +71,7 @@ class PerProcess:
     def __init__(self, stateful: Any, name: str, replica: Replica, requests: Requests, sharded: bool) -> None:
         """`name` is equal in all processes. `sharded`: the model is, so the state fits only as many processes."""
         self.stands_for = stored_name(stateful)
-        self._stateful = stateful
+        self.own = stateful
         self._replica = replica
         self._requests = requests
         self._sharded = sharded
@@ -74,7 +86,7 @@ class PerProcess:
             self._check_served()
             self._requests.run(self._collect)
         except CheckpointError as error:
-            log.warning("the checkpoint will lack the state of %s: %s", type(self._stateful).__name__, error)
+            log.warning("the checkpoint will lack the state of %s: %s", type(self.own).__name__, error)
         states, self._states = self._states, []
         processes = [torch.from_numpy(state) for state in states]
         return {"processes": processes, "sharded": self._sharded, PER_PROCESS_OF: self.stands_for}
@@ -104,7 +116,7 @@ class PerProcess:
 
     def _send_own(self) -> None:
         own: list[NDArray] = []
-        self._replica.run_on_all_ranks(lambda: own.append(serialize(self._stateful)))  # all fail before any sends
+        self._replica.run_on_all_ranks(lambda: own.append(serialize(self.own)))  # all fail before any sends
         others = self._replica.gather_bytes(own[0], _SOURCE)
         if self._replica.position == 0:
             self._states = [own[0], *others.values()]
@@ -116,7 +128,7 @@ class PerProcess:
             if position == self._replica.position:
                 own = data
         if own is not None:  # after all transfers, since it may fail
-            deserialize_into(self._stateful, own, _SOURCE)
+            deserialize_into(self.own, own, _SOURCE)
 
 
 def shared_buffers(parameters: Parameters) -> dict[str, torch.Tensor]:
@@ -152,3 +164,14 @@ def distribute(objects: Iterable[Any], replica: Replica, parameters: Parameters)
             data = replica.leader_bytes(None if replica.position else serialize(stateful))
             if replica.position:
                 deserialize_into(stateful, data, _SOURCE)
+
+
+def follow_handovers(link: WorkerLink, objects: list[Any], replica: Replica, parameters: Parameters) -> None:
+    """`distribute` the modules among these objects whenever the leader gets them from another worker."""
+
+    def distribute_modules() -> None:
+        distribute([stateful for stateful in objects if isinstance(stateful, torch.nn.Module)], replica, parameters)
+
+    link.requests.add("distribute modules", distribute_modules)
+    if link.worker is not None:
+        link.worker.after_handover = partial(link.requests.run, "distribute modules")

@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping
+from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.parameters import (
     Parameters,
     Source,
     as_stored,
     has_elements,
+    is_sharded,
     refused,
 )
 from kvstore.bindings.torch.store import BindingKeys
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import Entry
+from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
+
+_BINDINGS: WeakKeyDictionary[KVStore, WeakSet[Parameters]] = WeakKeyDictionary()
+"""The parameters of each store's bindings. What one of them trains and saves may be frozen to another."""
 
 
 class RegisteredState:
@@ -36,14 +46,20 @@ class RegisteredState:
         self._replicated = replicated
         self._checkpoints = keys.store.checkpoints
         self._entries: list[Entry] = []
+        self._frozen: dict[str, FrozenState] = {}
+        """By the names of their entries."""
+        self._bindings = _BINDINGS.setdefault(keys.store, WeakSet())
         self._warned = False
         self._copies: dict[int, NDArray] = {}
         """If `replicated`, the last serialized states by index, to reuse their memory."""
         if replicated:  # no server holds the weights then
+            self._bindings.add(parameters)
             self.add(NamedTensors(lambda: parameters.tensors, parameters.frozen))
 
     def add(self, *objects: Any) -> None:
-        """Register them, and load their state if a checkpoint was read. Of the trained module, only buffers count.
+        """Register them, and load their state if a checkpoint was read.
+
+        Of a module with trained parameters, only the buffers and the modified frozen parameters count.
 
         Raises:
             ParameterError: one has no `state_dict`. CheckpointError: the checkpoint has another object's state.
@@ -59,16 +75,74 @@ class RegisteredState:
                 # Unwrap it: a DistributedOptimizer would wait for the very push during which its state is copied.
                 stateful = getattr(stateful, "wrapped", stateful)
             elif isinstance(stateful, torch.nn.Module) and trained & map(id, stateful.parameters()):
+                self._add_unknown_parameters(stateful)
                 if not _buffers(stateful, self._parameters):
                     continue
                 stateful, label = NamedTensors(partial(_buffers, stateful, self._parameters)), "the model's buffers"
             index = len(self.objects)
             self.objects.append(stateful)
-            self._register(str(index), stateful, label, self._replicated, partial(self._serialize_periodic, index))
+            with ExitStack() as stack:
+                for frozen in self._frozen.values():
+                    stack.enter_context(frozen.keeping_buffers())
+                self._register(str(index), stateful, label, self._replicated, partial(self._serialize_periodic, index))
 
     def add_per_rank(self, name: str, stateful: Any) -> None:
         """Register an object of which each rank has its own state. It is identified by `name`, not by its order."""
         self._register(name, stateful, name, False, partial(serialize, stateful))
+
+    def add_frozen(self, frozen: FrozenState | Mapping[str, torch.Tensor]) -> None:
+        """Register the untrained tensors of the binding's model, before any other call that may register some.
+
+        Checkpoints have an entry for them only once a parameter is modified, so no warning tells of a missing one.
+        """
+        if not isinstance(frozen, FrozenState):
+            frozen = self._frozen_state(frozen, self._parameters.module)
+        store, name = self._store, self._entry_name(f"frozen parameters {len(self._frozen)}")
+        entry = Entry("the frozen parameters", self._replicated, partial(_serialize_frozen, frozen))
+        if self._checkpoints.periodic:
+            entry.serialize_periodic = partial(_serialize_frozen, frozen, self._checkpoints.steps)
+        if not self._frozen:
+            self.after_load(self._load_frozen)
+        self._frozen[name] = frozen
+        self._entries.append(entry)
+        data = self._checkpoints.register(name, entry)
+        if self._replicated and (store.joined_at or self._checkpoints.resuming):
+            data = store.group.broadcast_bytes(data, "registered state")
+        if data is None and self._checkpoints.lacks_own_checkpoint and frozen.modified.frozen:
+            saved = (checkpoint.registered for _, checkpoint in filter(None, self._latest_states))
+            data = next((registered[name] for registered in saved if name in registered), None)
+        if data is not None:
+            frozen.load_state_dict(deserialize(data, "the checkpoint's entry for the frozen parameters"))
+
+    def untrained_modules(self) -> dict[int, Any]:
+        """Return by index the registered modules, such as a moving average, that no registered optimizer updates."""
+        objects = list(map(represented, self.objects))
+        groups = [group for stateful in objects for group in getattr(stateful, "param_groups", ())]
+        own = {id(tensor) for group in groups for tensor in group["params"]}
+        own.update(map(id, self._parameters.excluded.values()))
+        modules = {}
+        for index, stateful in enumerate(objects):
+            # One without parameters, such as a metric, describes this worker's data.
+            parameters = set(map(id, stateful.parameters())) if isinstance(stateful, torch.nn.Module) else set()
+            if parameters and parameters.isdisjoint(own):
+                modules[index] = self.objects[index]
+        return modules
+
+    def _add_unknown_parameters(self, module: torch.nn.Module) -> None:
+        """A registered module may contain both the binding's model and a teacher."""
+        known = {*self._parameters.names, *map(id, self._parameters.excluded.values())}
+        known.update(id(tensor) for frozen in self._frozen.values() for tensor in frozen.modified.frozen.values())
+        unknown = {name: t for name, t in module.named_parameters() if id(t) not in known and not is_sharded(t)}
+        if unknown and self._frozen:
+            self.add_frozen(self._frozen_state(unknown, None))
+
+    def _frozen_state(self, tensors: Mapping[str, torch.Tensor], module: torch.nn.Module | None) -> FrozenState:
+        return FrozenState(ModifiedFrozen(tensors, partial(_trained, self._parameters, self._bindings)), module)
+
+    def _load_frozen(self, checkpoint: Checkpoint) -> None:
+        for name, frozen in self._frozen.items():
+            if name in checkpoint.registered:
+                frozen.load_state_dict(deserialize(checkpoint.registered[name], "the entry for the frozen parameters"))
 
     def _register(
         self, name: str, stateful: Any, label: str, replicated: bool, periodic: Callable[[], NDArray]
@@ -136,6 +210,7 @@ class RegisteredState:
         """Replace the state of these registered objects in the periodic checkpoint that waits to be written."""
         chosen = set(map(id, objects))
         names = [self._entry_name(str(index)) for index, stateful in enumerate(self.objects) if id(stateful) in chosen]
+        names += [name for name, frozen in self._frozen.items() if id(frozen) in chosen]
         self._checkpoints.steps.copy_again(names)
 
     def _serialize_periodic(self, index: int) -> NDArray:
@@ -180,6 +255,11 @@ class NamedTensors:
             tensor.copy_(saved[name])
 
 
+def represented(stateful: Any) -> Any:
+    """Return this process's object that a `PerProcess` represents. Any other object is returned as it is."""
+    return stateful.own if hasattr(stateful, "stands_for") else stateful
+
+
 def is_shareable(stateful: Any) -> bool:
     """Whether another process's state serves this one too, because it does not describe that process's data."""
     return isinstance(
@@ -208,6 +288,16 @@ def persistent_buffers(module: Source) -> dict[str, torch.Tensor]:
     state = module.state_dict(keep_vars=True)
     saved = set(map(id, state.values()))  # some wrappers rename the entries
     return {name: b for name, b in module.named_buffers() if (name in state or id(b) in saved) and has_elements(b)}
+
+
+def _trained(own: Parameters, bindings: Collection[Parameters]) -> list[torch.Tensor]:
+    return [tensor for parameters in (own, *bindings) for tensor in parameters.tensors.values()]
+
+
+def _serialize_frozen(frozen: FrozenState, steps: StepCheckpoints | None = None) -> NDArray | None:
+    """A checkpoint of `steps` that is copied again has had its search, which reads the whole base model."""
+    state = frozen.state_dict(search=steps is None or not steps.has_copy)
+    return serialize(state) if state else None
 
 
 def _buffers(module: torch.nn.Module, parameters: Parameters) -> dict[str, torch.Tensor]:

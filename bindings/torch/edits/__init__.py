@@ -5,6 +5,7 @@
 | `fingerprints` | a cheap summary of a tensor's values |
 | `detector` | decides which changes of trained parameters are external updates |
 | `frozen` | finds changes of frozen parameters |
+| `modified` | finds the frozen parameters that no longer have their initial values |
 | `max_norm` | finds the embeddings that edit their own table |
 | `hooks` | calls an observer around each step of the given optimizers |
 

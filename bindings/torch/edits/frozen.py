@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 import torch
@@ -29,8 +30,9 @@ class FrozenEdits:
         values = norms([self._known[name] for name in kept])
         changed = set[str]()
         for name, size, value in zip(kept, sizes, values, strict=True):
-            # Merging an adapter and unmerging it again rounds twice.
-            if size > max(ROUNDING, torch.finfo(tensors[name].dtype).eps / 2) * value:
+            # A fault does not end the changes of a teacher, which go on in the other workers.
+            goes_on = name in self._changed and not math.isfinite(size)
+            if goes_on or size > rounding_of(tensors[name].dtype) * value:
                 changed.add(name)
         changed.difference_update(
             renormalized_tables({name: tensors[name] for name in changed}, self._parameters.module)
@@ -46,12 +48,17 @@ class FrozenEdits:
         return {
             name: fingerprint(tensor)
             for name, tensor in tensors.items()
-            if self._enabled and _is_plain_parameter(tensor) and tensor.is_floating_point()
+            if self._enabled and is_plain_parameter(tensor) and tensor.is_floating_point()
             if not tensor.is_meta
         }
 
 
-def _is_plain_parameter(tensor: Tensor) -> bool:
+def rounding_of(dtype: torch.dtype) -> float:
+    """Return the relative change that is no edit. Merging an adapter and unmerging it again rounds twice."""
+    return max(ROUNDING, float(torch.finfo(dtype).eps) / 2)
+
+
+def is_plain_parameter(tensor: Tensor) -> bool:
     """Whether it is a parameter, or a shard of one, that is not of a subclass such as a quantized weight's."""
     if is_sharded(tensor):
         return isinstance(tensor, torch.nn.Parameter) and type(as_stored(tensor)) is Tensor

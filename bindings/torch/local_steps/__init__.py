@@ -25,6 +25,7 @@ its shard.
 | `checkpoint_check` | warns if some replicas have not saved their part of a checkpoint |
 | `collectives` | warns of a script's frequent collectives between replicas |
 | `final_state` | gives all workers the same `state_dict` in `finish` |
+| `handover` | gives the job's EMA teacher to a worker that has joined or was faulty |
 | `recovery` | resets optimizers and buffers after a replica was left out of a round |
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |

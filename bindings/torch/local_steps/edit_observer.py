@@ -108,6 +108,7 @@ class EditObserver:
         """The worker knows the current weights already."""
         self.expect_load()
         self.accept()
+        self._frozen.accept_restored()
 
     def _in_every_shard(self, method: Callable[..., Any], *arguments: Any) -> list[Any]:
         """Call a method of `ProcessEdits` in each process that holds a part of the model, and return the results."""
@@ -136,20 +137,30 @@ class _FrozenObserver:
         self._in_every_shard = in_every_shard
         self._abstains = worker.kvstore.replaces
         """See `watches_frozen`."""
+        self._was_restored = False
+        """Whether another worker has set frozen parameters since the last round began."""
         self._edited: list[str] = []
         """The edit that the rounds carry."""
         self._forget_edit()
 
     def before_round(self) -> None:
+        is_stale = self._worker.check_stale()
         if self._edited:
             return
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
+        edited -= self._worker.take_settled_frozen()
+        was_restored, self._was_restored = self._was_restored, False
+        if not self._abstains and (is_stale or was_restored):  # it cannot tell a new edit from a teacher's changes
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
+            return
         self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
             self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
 
     def after_round(self) -> None:
         store = self._worker.kvstore
+        if self.accept_restored():
+            self._was_restored = True
         received = self._worker.facts.received(Fact.FROZEN_EDIT)
         if not received.get(store.rank):
             return  # no completed round has carried an edit of this worker
@@ -160,7 +171,7 @@ class _FrozenObserver:
         self._forget_edit()
         if len(set(edits.values())) == 1 and all(edits.values()):
             self._equalize(edited)
-        elif not self._abstains:
+        elif store.rank in edits and not (self._abstains or self._worker.is_stale):
             other = next(rank for rank in edits if edits[rank] != edits[store.rank])
             raise ConfigError(
                 f"rank {store.rank} changed the frozen parameter {edited[0]!r}, but rank {other} did not "
@@ -175,9 +186,17 @@ class _FrozenObserver:
         if self._edited and set(names) >= set(self._edited):
             self._forget_edit()
 
+    def accept_restored(self) -> bool:
+        """Take the values that a checkpoint or another worker has set as known. Return whether there are any."""
+        names = self._worker.take_restored_frozen()
+        if names:
+            self._in_every_shard(self._edits.accept_frozen, names)
+        return bool(names)
+
     def _equalize(self, edited: list[str]) -> None:
         edited_by_rank = self._worker.kvstore.group_at_round().all_gather(edited, "the names of edited parameters")
-        names = [name for name in edited_by_rank[edited_by_rank.root] if name in self._frozen]
+        first: list[str] = next(filter(None, edited_by_rank.values()), [])  # a worker that abstains has none
+        names = [name for name in first if name in self._frozen]
         self._worker.equalize_frozen(names)
         self.accept(names)
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.requests import Requests
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements, is_sharded
@@ -25,6 +25,7 @@ class GatheredParameters:
     Attributes:
         may_gather: False in a call that does not need the values of the trained parameters.
         next_step_reads: whether the worker reads them in its next step, as it does in the first, and after a load.
+        modified: finds the modified frozen parameters, and sends no shard for that.
     """
 
     def __init__(self, parameters: Parameters, replica: Replica, requests: Requests) -> None:
@@ -45,7 +46,7 @@ class GatheredParameters:
         requests.add("gather", self._gather_own)
         requests.add("scatter", self._scatter_own)
         requests.add("loaded names", self._loaded_names)
-        requests.add("frozen checksums", self._checksum_own_frozen)
+        self.modified = _ModifiedShards(self, parameters)
 
     def __getattr__(self, name: str) -> Any:
         """The module, the names and the excluded tensors are those of the model itself."""
@@ -71,19 +72,13 @@ class GatheredParameters:
         return self._parameters.frozen.keys()
 
     def frozen_tensor(self, name: str) -> Tensor:
-        """The worker asks for a frozen parameter only to equalize it, so it counts as written."""
+        """The worker asks for a frozen parameter only to equalize, save or load it, so it counts as written."""
         tensor = self._parameters.frozen[name]
         if not _is_gathered(tensor):
             return tensor
         if name not in self._frozen:
             self._frozen |= self._gather([name])
         return self._frozen[name]
-
-    def frozen_checksums(self) -> dict[str, int]:
-        """Return a number for each frozen parameter that changes with any of its shards. No shard is sent."""
-        self.scatter(())
-        by_process = self.requests.run("frozen checksums")
-        return {name: hash(tuple(checksums[name] for checksums in by_process)) for name in by_process[0]}
 
     def scatter(self, written: Collection[str]) -> None:
         """Give all processes their part of what the worker has written, and the leader's values of written buffers."""
@@ -180,12 +175,39 @@ class GatheredParameters:
     def _loaded_names(self) -> list[str]:
         return list(self._loaded)
 
-    def _checksum_own_frozen(self) -> dict[str, int]:
-        return {name: checksum(tensor) for name, tensor in self._parameters.frozen.items() if _is_gathered(tensor)}
-
     def _own(self, name: str) -> Tensor:
         trained = self._parameters.tensors
         return trained[name] if name in trained else self._parameters.frozen[name]
+
+
+class _ModifiedShards(ModifiedFrozen):
+    """Each process examines its own shards. In the leader, a parameter is modified if any of them is."""
+
+    def __init__(self, gathered: GatheredParameters, parameters: Parameters) -> None:
+        super().__init__(parameters.frozen, lambda: parameters.tensors.values())
+        self._gathered = gathered
+        gathered.requests.add("record frozen", super().record)
+        gathered.requests.add("find modified", self._find_own)
+
+    def record(self, names: Iterable[str]) -> None:
+        self._gathered.scatter(())
+        self._gathered.requests.run("record frozen", list(names))
+
+    def find(self, exact: bool = False) -> list[str]:
+        self._gathered.scatter(())
+        found: set[str] = set()
+        for own_found, own_known in self._gathered.requests.run("find modified", exact):
+            found.update(own_found)
+            self.add(own_known)
+        return [name for name in self.frozen if name in found]
+
+    def summary(self) -> list[int]:
+        if self._gathered.requests.are_served:
+            self._gathered.scatter(())
+        return super().summary()
+
+    def _find_own(self, exact: bool) -> tuple[list[str], list[str]]:
+        return super().find(exact), sorted(self.known)
 
 
 class _Frozen(Mapping[str, Tensor]):

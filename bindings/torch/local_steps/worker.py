@@ -13,11 +13,16 @@ import msgspec
 import numpy as np
 
 from kvstore.bindings.torch.broadcast import equalize_workers
+from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.late_schedulers import LateSchedulers
+from kvstore.bindings.torch.checkpoint.late_teachers import LateTeachers
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
 from kvstore.bindings.torch.local_steps.final_state import FinalState
+from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
+from kvstore.bindings.torch.local_steps.handover import Handover
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
@@ -34,11 +39,14 @@ from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, host_view, like
 from kvstore.values.dtypes import NDArray
+from kvstore.values.magnitude import MIN_WORKERS
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
 
 _BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
+_SETTLED = "settled"
+"""In the notes of the `FrozenState`: the parameters that the workers have equalized after an edit."""
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 """The names of all parameters that have ever been trained on each store, which cannot delete a key."""
 
@@ -63,6 +71,7 @@ class Worker:
         facts: the table that is sent with each round.
         ledger: that of the `ElasticSampler`, if there is one.
         has_loaded_state: whether the registered objects get their state from a checkpoint.
+        after_handover: called when registered modules have received another worker's state.
     """
 
     def __init__(
@@ -105,22 +114,32 @@ class Worker:
 
         self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
         self._late_schedulers: LateSchedulers | None = None
+        self._late_teachers: LateTeachers | None = None
         excluded_keys = copy.copy(self._keys)
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
         if sync_frozen:
             broadcast_tensors(store, parameters.frozen)
-            if isinstance(parameters.source, nn.Module):
-                self._registered_state.add(parameters.source)  # its buffers
+        self._frozen = _frozen_state(parameters)
+        self._registered_state.add_frozen(self._frozen)
+        if sync_frozen and isinstance(parameters.source, nn.Module):
+            self._registered_state.add(parameters.source)  # its buffers
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
+        self._handover = Handover(store, self.facts, self._frozen, self._registered_state.untrained_modules)
+        self._handover.is_stale = store.replaces
+        self._restored_frozen: list[str] = []
+        self._settled_frozen: set[str] = set()
+        self.after_handover: Callable[[], object] | None = None
         self._attach_piggybacks()  # a collective, so it also holds all workers until the slowest has the model
         self._checkpoint_check = CheckpointCheck(store, self.facts)
-        self._final_state = FinalState(store, parameters, self._local.round_deadline)
+        self._final_state = FinalState(store, parameters, self._frozen.modified, self._local.round_deadline)
 
-        progress = self._registered_state.add_to_save(PROGRESS, self.progress)
+        progress = self._registered_state.add_to_save(PROGRESS, self._trained_progress)
         if progress is not None:
             self._restore_progress(progress)
+        if store.checkpoints.resuming:
+            self._compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
         self._registered_state.after_load(self._after_store_load)
 
     @property
@@ -155,9 +174,32 @@ class Worker:
 
     def take_written(self) -> list[str]:
         """Return the tensors that got new values since the last call. The leader broadcasts them to its followers."""
-        written = sorted(self._written)
+        written = sorted(self._written | self._frozen.loaded)
         self._written.clear()
+        self._frozen.loaded.clear()
         return written
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether this worker waits for the job's untrained state; see `Handover`."""
+        return self._handover.is_stale and self._handover.has_state
+
+    def check_stale(self) -> bool:
+        """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
+        may_be_left_out = self.kvstore.num_workers >= MIN_WORKERS and self._settings["outlier_factor"] is not None
+        if may_be_left_out and self._handover.has_state and not self._handover.is_stale:
+            self._handover.is_stale = any(tensor.isnan().any() for tensor in self._tensors().values())
+        return self.is_stale
+
+    def take_restored_frozen(self) -> list[str]:
+        """Return the frozen tensors that a checkpoint or another worker has set since the last call."""
+        names, self._restored_frozen = self._restored_frozen, []
+        return names
+
+    def take_settled_frozen(self) -> set[str]:
+        """Once after a load: return the frozen parameters whose changes the workers had acted on when they saved."""
+        names, self._settled_frozen = self._settled_frozen, set()
+        return names
 
     def register_state(self, stateful_objects: Iterable[Any], is_excluded_state: bool) -> None:
         if is_excluded_state:
@@ -189,6 +231,7 @@ class Worker:
         if self._late_schedulers is not None:
             self._late_schedulers.close()
             self._late_schedulers = None
+        self._close_late_teachers()
         if not self.syncs_next:
             self._local.step(self._tensors())
             return
@@ -197,11 +240,16 @@ class Worker:
         self._after_round()
         if self.steps % self.sync_every == 0 and self.kvstore.checkpoints.steps.has_copy:
             self._late_schedulers = LateSchedulers(self._registered_state)
+            self._late_teachers = LateTeachers(self._registered_state, self._frozen)
 
     def finish(self) -> None:
         """Take the last round. `equalize` has to follow."""
         if self._late_schedulers is not None:
             self._late_schedulers.copy_if_changed()
+        if self._late_teachers is not None:
+            self._late_teachers.before_step()
+        self._close_late_teachers()
+        self.check_stale()
         self._before_round()
         self._local.finish(self._tensors())
         self._after_round()
@@ -221,18 +269,24 @@ class Worker:
 
     def equalize(self) -> None:
         """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
-        self._written.update(self._parameters.tensors, self._final_state.equalize())
+        self._written.update(self._parameters.tensors, self._final_state.equalize(self.is_stale))
         self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
     def equalize_frozen(self, names: Iterable[str]) -> None:
         """Give all workers rank 0's values of these frozen tensors. All workers call it with the same names."""
         tensors = {name: self._parameters.frozen[name] for name in names}
-        differed = equalize_workers(self.kvstore, tensors, "edited frozen parameters", unknown_to_joiners=tensors)
+        stale = tensors if self.is_stale else ()
+        differed = equalize_workers(self.kvstore, tensors, "edited frozen parameters", tensors, stale)
         if differed and self.kvstore.rank == 0:
             text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
             log.warning(text, next(iter(tensors)))
         self._written.update(tensors)
+        self._frozen.notes[_SETTLED] = sorted({*self._frozen.notes.get(_SETTLED, ()), *tensors})
+        if self._late_teachers is not None:  # a checkpoint of this very step gets the equal values
+            self._close_late_teachers()
+            self._registered_state.copy_again([self._frozen])
+            self._late_teachers = LateTeachers(self._registered_state, self._frozen)
 
     def set_weights(self, names: Iterable[str]) -> None:
         """Continue from the current values of these parameters. It does not communicate."""
@@ -247,7 +301,10 @@ class Worker:
             raise ConfigError("the model was sharded after LocalSteps was created: call fully_shard first")
         self._local.rebind(self._tensors())
         _TRAINED_KEYS[self.kvstore].update(change.defined)
+        self._frozen.module = self._parameters.module
+        self._close_late_teachers()
         self.equalize_frozen(change.frozen)
+        self._frozen.modified.record(change.frozen)
         self._written.update(self._parameters.tensors, self._parameters.frozen)
 
     def close(self) -> None:
@@ -283,7 +340,16 @@ class Worker:
         self._local.load_state_dict(state)
 
     def progress(self) -> dict[str, Any]:
-        """Return this worker's weights and `state_dict`. It waits for a round in flight."""
+        """Return this worker's weights, modified frozen parameters and `state_dict`. It waits for a round in flight."""
+        progress = self._trained_progress()
+        if frozen := self._frozen.state_dict():
+            progress["frozen"] = frozen
+        if self.is_stale:
+            progress["stale"] = True
+        return progress
+
+    def _trained_progress(self) -> dict[str, Any]:
+        """For the store's `save`, in which the frozen parameters have an entry of their own."""
         state = self.state_dict()
         arrays = {part: list(state.pop(part).items()) for part in ("sent", "loaded")}  # names may look like numbers
         return {"counts": state, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
@@ -302,7 +368,22 @@ class Worker:
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""
         self._restore_progress(progress)
+        self._frozen.load_state_dict(progress.get("frozen", {}))
+        self._restored_frozen += self._frozen.loaded
+        self._compare_loaded(has_own_state=not progress.get("stale"))
         self._after_load()
+
+    def _compare_loaded(self, has_own_state: bool) -> None:
+        """Learn whether other workers have loaded untrained state that this one lacks. All workers call it."""
+        own = (has_own_state, self._frozen.notes.get(_SETTLED, []))
+        by_rank = self.kvstore.group.all_gather(own, "the loaded state", tuple[bool, list[str]])
+        self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
+        self._settled_frozen = {name for _, names in by_rank.values() for name in names}
+
+    def _close_late_teachers(self) -> None:
+        late, self._late_teachers = self._late_teachers, None
+        if late is not None:
+            late.close()
 
     def _attach_piggybacks(self) -> None:
         if self.kvstore.num_workers > 1:
@@ -316,14 +397,22 @@ class Worker:
         self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
         self._registered_state.release_checkpoints()
         self._excluded_state.release_checkpoints()
+        self._handover.before_round()
 
     def _after_round(self) -> None:
         self._written.update(self._parameters.tensors)
-        if self._local.times_left_out > self._times_left_out:
+        was_left_out = self._local.times_left_out > self._times_left_out
+        if was_left_out:
             self._times_left_out = self._local.times_left_out
+            self._handover.is_stale = self._handover.has_state
             recover(self._parameters, self._optimizers)
-            if self.steps % self.sync_every == 0:  # a checkpoint of this step gets the repaired state
-                self.kvstore.checkpoints.steps.copy_again()
+        has_received = self._handover.after_round()
+        if has_received:
+            self._restored_frozen = sorted(self._frozen.loaded)
+            if self.after_handover is not None:
+                self.after_handover()
+        if (was_left_out or has_received) and self.steps % self.sync_every == 0:
+            self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this step gets the repaired state
         self._checkpoint_check.after_round()
 
     def _count_bytes(self) -> dict[str, int]:
@@ -351,11 +440,18 @@ class Worker:
             tensors = [(name, like(_host_template(array), array)) for name, array in weights.items()]
             counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.sync_every)}
             progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
+            progress["stale"] = not checkpoint.registered  # this worker has no file
         self.restore(progress)
         self.has_loaded_state = True
 
     def _tensors(self) -> dict[str, Tensor]:
         return {name: as_stored(tensor) for name, tensor in self._parameters.tensors.items()}
+
+
+def _frozen_state(parameters: Parameters) -> FrozenState:
+    if isinstance(parameters, GatheredParameters):
+        return FrozenState(parameters.modified, parameters.module, whole=parameters.frozen)
+    return FrozenState(ModifiedFrozen(parameters.frozen, lambda: parameters.tensors.values()), parameters.module)
 
 
 def _is_split(tensor: Tensor) -> bool:

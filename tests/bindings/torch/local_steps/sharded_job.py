@@ -23,8 +23,10 @@ from tests.bindings.torch.local_steps.sharded_replicas import (
     model,
     own_part,
     start,
+    update_teacher,
     warnings_logged,
     whole,
+    with_teacher,
 )
 
 EXACT = {"sync_every": 4, "outer_merge": "mean", "compression_params": None}
@@ -286,6 +288,33 @@ def check_master_weights_follow_in_every_process():
 
     with_masters = run(lambda net: MasterSGD(net.parameters(), eager=True), weight_copies="master")
     torch.testing.assert_close(with_masters, run(lambda net: torch.optim.SGD(net.parameters(), 0.02, momentum=0.5)))
+
+
+def check_teachers_are_saved_and_are_restored_after_a_fault():
+    def train(until, faulty=None):
+        while local.steps < until:
+            machine.step(net, optimizer, local, scale=float("nan") if machine.number == faulty else 1.0)
+            apart.weight.data.lerp_(whole(update_teacher(net).weight), 0.5)
+
+    net, apart = machine.wrap(with_teacher(model(0))), model(0)[0]
+    folder = machine.folder / f"teacher {machine.number}"
+    with training(net, sync_frozen=False) as (optimizer, local):
+        local.register_state(optimizer, apart)
+        train(5)
+        local.save_checkpoint(folder)
+        local.kvstore.save(machine.folder / "teachers")
+        train(8)
+        wanted = torch.cat([flat(net), flat(apart)])
+        for load, path in (local.load_checkpoint, folder), (local.kvstore.load, machine.folder / "teachers"):
+            load(path)
+            train(8)
+            assert torch.equal(torch.cat([flat(net), flat(apart)]), wanted)
+        for faulty in (0, 1):
+            train(local.steps + 4, faulty)
+            assert flat(net).isfinite().all() and flat(apart).isfinite().all()
+        assert local.times_left_out == (machine.number < 2)
+        local.finish()
+    assert_one_model(net, "teacher")
 
 
 def check_a_checkpoint_loads_with_other_shards():

@@ -5,6 +5,7 @@ under DDP, and 'plain1' is one process.
 """
 
 import contextlib
+import copy
 import logging
 import os
 import time
@@ -91,6 +92,18 @@ def model(seed):
     net = nn.Sequential(nn.Linear(6, 35), nn.Tanh(), nn.Linear(35, 1))
     net.register_buffer("seen", torch.zeros(()))
     return net
+
+
+def with_teacher(net):
+    """Add a frozen copy of the first layer, which `update_teacher` moves."""
+    net[0].teacher = copy.deepcopy(net[0]).requires_grad_(False)
+    return net
+
+
+def update_teacher(net):
+    layer = getattr(net, "module", net)[0]
+    own_part(layer.teacher.weight).lerp_(own_part(layer.weight), 0.3)
+    return layer.teacher
 
 
 def batch(machine, step):

@@ -70,6 +70,9 @@ def test_a_job_resumes_from_a_periodic_checkpoint_and_a_sharded_machine_joins(tm
     for process in ("0.0", "0.1"):
         assert after[process]["began"] == 8 and after[process]["messages"] == []
         assert after[process]["moments"]["8"] == before[process]["moments"]["8"] != before[process]["moments"]["9"]
+    for process in ("0.0", "0.1", "1.0"):
+        assert after[process]["teachers"]["8"] == before[process]["teachers"]["8"] != before[process]["teachers"]["7"]
+    assert any(after["2.1"]["teachers"][step] == after["0.0"]["teachers"][step] for step in ("16", "20"))
     assert after["1.0"]["moments"]["8"] == []
     assert any("the state of Adam is not loaded" in message for message in after["1.0"]["messages"])
     assert all(result["weights"] == after["0.0"]["weights"] and result["schedule"] == 20 for result in after.values())

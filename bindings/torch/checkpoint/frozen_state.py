@@ -1,0 +1,107 @@
+"""`FrozenState`: the modified frozen parameters of a model, as an object for checkpoints."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.parameters import as_stored, has_elements
+from kvstore.errors import CheckpointError
+from torch import Tensor, nn
+
+log = logging.getLogger("kvstore")
+
+VERSION = 1
+"""Of `state_dict`: {'version': 1, 'tensors': pairs of name and value}, and the `notes` of the binding."""
+
+
+class FrozenState:
+    """It also has the buffers of the submodules that are modified without being trained, such as a teacher's.
+
+    Attributes:
+        notes: plain values that the binding saves along with the tensors.
+        loaded: the names of the tensors that were set since the binding last cleared it.
+    """
+
+    def __init__(
+        self, modified: ModifiedFrozen, module: nn.Module | None, whole: Mapping[str, Tensor] | None = None
+    ) -> None:
+        """Record the initial values. `whole` has the tensors to read and write, if `modified` sees only shards."""
+        self.modified = modified
+        self.module = module
+        self.notes: dict[str, Any] = {}
+        self.loaded: set[str] = set()
+        self._loaded_buffers: set[str] = set()
+        self._tensors = modified.frozen if whole is None else whole
+        modified.record(list(modified.frozen))
+
+    def state_dict(self, search: bool = True) -> dict[str, Any]:
+        """Return {} if no parameter is modified. Without `search`, only those count that were found earlier."""
+        modified = self.modified
+        names = modified.find() if search else [name for name in modified.frozen if name in modified.known]
+        if not names:
+            return {}
+        tensors = [(name, as_stored(self._tensors[name])) for name in (*names, *self._buffers_beside(names))]
+        return {"version": VERSION, "tensors": tensors, "notes": self.notes}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if not state:
+            return
+        if state.get("version") != VERSION:
+            raise CheckpointError(
+                f"the state of the frozen parameters has version {state.get('version')!r}, but this release reads up "
+                f"to version {VERSION}: upgrade gradkv"
+            )
+        self.notes = dict(state["notes"])
+        unfit = [name for name, value in state["tensors"] if not self._load(name, value)]
+        if unfit:
+            log.warning(
+                "%d saved frozen tensors, such as %r, are not loaded: the model has no frozen tensor of that name and "
+                "shape. Build the whole model before its binding is created",
+                len(unfit),
+                unfit[0],
+            )
+
+    @contextmanager
+    def keeping_buffers(self) -> Iterator[None]:
+        """Undo the block's changes of loaded buffers. Another entry may have them from before the teacher's update."""
+        values = {
+            name: as_stored(self._tensors[name]).clone() for name in self._tensors if name in self._loaded_buffers
+        }
+        yield
+        for name, value in values.items():
+            self._load(name, value)
+
+    def _load(self, name: str, value: Tensor) -> bool:
+        if name not in self._tensors or not has_elements(tensor := self._tensors[name]):
+            return False
+        is_parameter = isinstance(tensor, nn.Parameter)
+        if as_stored(tensor).shape != value.shape:
+            if is_parameter or type(tensor) is not Tensor:
+                return False
+            tensor.resize_(value.shape)  # a buffer's shape may follow the data
+        as_stored(tensor).copy_(value)
+        self.loaded.add(name)
+        if is_parameter:
+            self.modified.add([name])
+        else:
+            self._loaded_buffers.add(name)
+        return True
+
+    def _buffers_beside(self, names: list[str]) -> list[str]:
+        """Return the persistent buffers of the submodules that have one of these parameters, and no trained one."""
+        frozen = self.modified.frozen
+        modified, trained = {id(frozen[name]) for name in names}, set(map(id, self.modified.trained()))
+        found: set[int] = set()
+        waiting = [] if self.module is None else [self.module]
+        while waiting:
+            module = waiting.pop()
+            parameters = set(map(id, module.parameters()))
+            if parameters & trained:
+                waiting += module.children()
+            elif parameters & modified:
+                found |= set(map(id, module.state_dict(keep_vars=True).values())) - parameters
+        return [name for name, tensor in frozen.items() if id(tensor) in found and has_elements(tensor)]

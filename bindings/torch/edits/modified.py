@@ -1,0 +1,106 @@
+"""Tells the frozen parameters that are state, such as an EMA teacher's, from those that a script's start recreates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+import torch
+from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint
+from kvstore.bindings.torch.edits.frozen import is_plain_parameter, rounding_of
+from kvstore.bindings.torch.parameters import as_stored, has_elements
+from torch import Tensor, nn
+
+
+class _Initial(NamedTuple):
+    fingerprint: Tensor
+    dtype: torch.dtype
+    device: torch.device
+
+
+class ModifiedFrozen:
+    """A frozen parameter is *modified* once it differs from the value that `record` saw. It stays so.
+
+    Attributes:
+        known: the names that were found or added so far.
+    """
+
+    def __init__(self, frozen: Mapping[str, Tensor], trained: Callable[[], Iterable[Tensor]]) -> None:
+        """`frozen` is read again at each call. Of its tensors, only parameters that are not `trained` count."""
+        self.known: set[str] = set()
+        self.frozen = frozen
+        self.trained = trained
+        self._initial: dict[str, _Initial] = {}
+
+    def record(self, names: Iterable[str]) -> None:
+        """Take the current values of these tensors as the initial ones."""
+        for name in names:
+            tensor = self.frozen[name]
+            if _is_readable(tensor):
+                self._initial[name] = _Initial(fingerprint(tensor).cpu(), tensor.dtype, tensor.device)
+
+    def add(self, names: Iterable[str]) -> None:
+        """Count as modified what a checkpoint or another worker has set, so that the next checkpoint has it too."""
+        self.known.update(names)
+
+    def find(self, exact: bool = False) -> list[str]:
+        """Return the modified parameters, in the model's order. It reads those that are not `known`.
+
+        With `exact`, it also returns those that differ only by rounding, and those of a subclass.
+        """
+        trained = list(self.trained())
+        trained_ids, trained_shapes = set(map(id, trained)), {tensor.shape for tensor in trained}
+        found = []
+        for name, tensor in self.frozen.items():
+            if id(tensor) in trained_ids or not _is_readable(tensor):
+                continue
+            if name in self.known:
+                found.append(name)
+            elif exact or is_plain_parameter(tensor):
+                current = fingerprint(tensor).cpu()
+                initial = self._initial.get(name)
+                if initial is not None and _have_same_bytes(current, initial.fingerprint):
+                    continue
+                if is_plain_parameter(tensor) and not _is_rounding(tensor, current, initial, trained_shapes):
+                    self.known.add(name)
+                if exact or name in self.known:
+                    found.append(name)
+        return found
+
+    def summary(self) -> list[int]:
+        """Return numbers that change when this process's parameters do. It reads only those that are `known`."""
+        numbers = []
+        for name, tensor in self.frozen.items():
+            if not _is_readable(tensor):
+                continue
+            if name in self.known:
+                numbers.append(checksum(tensor))
+            elif not tensor.is_inference():
+                numbers.append(tensor._version)
+        return numbers
+
+
+def _is_readable(tensor: Tensor) -> bool:
+    """Whether it is a parameter whose values `as_stored` shows. Some quantized subclasses hide theirs."""
+    if not isinstance(tensor, nn.Parameter) or nn.parameter.is_lazy(tensor):
+        return False
+    return has_elements(tensor) and type(as_stored(tensor)) is Tensor
+
+
+def _have_same_bytes(first: Tensor, second: Tensor) -> bool:
+    """The fingerprint of a mask with infinities has NaN, which equals nothing."""
+    return bool(first.numpy().tobytes() == second.numpy().tobytes())
+
+
+def _is_rounding(tensor: Tensor, current: Tensor, initial: _Initial | None, trained_shapes: set[torch.Size]) -> bool:
+    """Whether a cast, another device, or merging and unmerging an adapter explains the change of the fingerprint."""
+    if initial is None or initial.fingerprint.shape != current.shape:
+        return False
+    if not (tensor.is_floating_point() and initial.dtype.is_floating_point):
+        return False
+    # In half precision, a moving average may stay that close to its start for a whole fine-tuning run. Unlike the
+    # base of an adapter, it has the shape of a trained parameter.
+    if tensor.shape in trained_shapes and (tensor.dtype, tensor.device) == (initial.dtype, initial.device):
+        return False
+    tolerance = max(rounding_of(tensor.dtype), rounding_of(initial.dtype))
+    return bool((current - initial.fingerprint).norm() <= tolerance * initial.fingerprint.norm())
