@@ -272,6 +272,7 @@ def launch(**options: Any) -> int:
     """
     from kvstore.server.launch.launch import launch as run
 
+    _outlast_log_files()
     return run(options)
 
 
@@ -328,6 +329,7 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     from kvstore.server.launch.gpus import find_gpus
     from kvstore.server.launch.join import join as run
 
+    _outlast_log_files()
     return run(command, environment, find_gpus(environment, gpus_per_worker))
 
 
@@ -345,6 +347,7 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
         else:
             _tell_launcher(ready_fd, endpoint)
 
+    _outlast_log_files()
     set_up_log(config)
     address = None
     if handed_over := os.environ.get(HANDED_OVER):
@@ -364,6 +367,7 @@ def _tell_launcher(ready_fd: int | None, endpoint: str) -> None:
 def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None = None) -> int:
     from kvstore.server.shard.node import run_server
 
+    _outlast_log_files()
     set_up_log(config)
     if config.snapshot_dir and not config.resume and Path(config.snapshot_dir).is_dir():
         from kvstore.checkpoint.periodic import complete, parts_in
@@ -374,6 +378,13 @@ def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None =
                 "manually cannot resume: use `gradkv launch`, torchrun, srun or Ray, or an empty directory"
             )
     return run_server(config, imports=imports or config.modules, ready=partial(_tell_launcher, ready_fd))
+
+
+def _outlast_log_files() -> None:
+    """For the commands that run a job. The output of the others is their result, so they fail if it is lost."""
+    from kvstore.server.launch.log_file import piped_log_files
+
+    click.get_current_context().find_root().with_resource(piped_log_files())
 
 
 def _read_token() -> str:

@@ -149,10 +149,16 @@ def write_part(
     )  # fmt: skip
     write_checkpoint(periodic.part(part), content, PAUSE_BUDGET)
     try:
-        rounds = [earlier.round for earlier in complete(parts_in(periodic.folder)) if earlier.job == periodic.job]
-        for path in periodic.folder.iterdir() if len(rounds) >= KEPT else ():
-            name = _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)
-            if name and (name[2] in earlier_jobs or (name[2] == periodic.job and int(name[1]) < rounds[-KEPT])):
+        found = {other: parts for other, parts in parts_in(periodic.folder).items() if other.job == periodic.job}
+        rounds = [earlier.round for earlier in complete(found)]
+        # While one server cannot write, the files of the others would fill the disk.
+        failed = sorted({other.round for other in found}.difference(rounds))[:-KEPT]
+        for path in periodic.folder.iterdir():
+            if not (name := _PART.fullmatch(path.name) or _OWN.fullmatch(path.name)):
+                continue
+            number, is_own = int(name[1]), name[2] == periodic.job
+            is_old = len(rounds) >= KEPT and (name[2] in earlier_jobs or (is_own and number < rounds[-KEPT]))
+            if is_old or (is_own and number in failed):
                 path.unlink(missing_ok=True)  # another server may have been faster
     except OSError as error:
         folder = str(periodic.folder)

@@ -128,7 +128,7 @@ class LocalSteps:
                 without the late workers. They catch up and skip steps, so loop `while local.steps < total`.
             outlier_factor: with three or more workers, a round leaves out a pseudo-gradient that is not finite, or
                 whose norm is this many times the median. That worker continues from the global weights, and its
-                `times_left_out` rises. None turns both checks off.
+                `times_left_out` rises. With None, no worker is left out.
             every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:

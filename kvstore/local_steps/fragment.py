@@ -227,11 +227,16 @@ class Fragment:
         return self.global_weights[key]
 
     def _contribution(self, sent: Mapping[Key, NDArray], norms: Mapping[Key, float]) -> Contribution | None:
-        """Return what the servers need to tell whether this worker is faulty; None if they do not check."""
-        if self._outlier_factor is None or self._kv.num_workers < MIN_WORKERS:
-            return None
-        contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, self._outlier_factor))
+        """Return what the servers need to tell whether this worker is faulty; None if they do not check.
+
+        Without that check, a contribution that is not finite aborts the round, since no other worker sends one.
+        """
         non_finite = [key for key, norm in norms.items() if not math.isfinite(norm)]
+        is_checked = self._outlier_factor is not None and self._kv.num_workers >= MIN_WORKERS
+        if self._kv.num_workers == 1 or not (is_checked or non_finite):
+            return None
+        factor = self._outlier_factor or math.inf
+        contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, factor))
         if non_finite:
             key = non_finite[0]
             count = int(np.count_nonzero(~np.isfinite(sent[key])))

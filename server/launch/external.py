@@ -15,6 +15,7 @@ import msgspec
 from kvstore.config import REQUIRED_FOR_GOSSIP, read_config, set_log_level
 from kvstore.errors import KVStoreError
 from kvstore.launchers.supervised import Answer, Share
+from kvstore.server.launch.log_file import piped_log_files
 from kvstore.server.launch.plan import plan_of
 from kvstore.server.launch.supervisor import supervise
 from kvstore.shared_types import Failure
@@ -22,7 +23,7 @@ from kvstore.shared_types import Failure
 
 def main(descriptor: str, share: str) -> int:
     """Supervise this machine's share of the job that the environment describes; return the exit code."""
-    with Connection(int(descriptor)) as adapter:
+    with piped_log_files(), Connection(int(descriptor)) as adapter:
         try:
             logging.disable(logging.WARNING)  # the worker has warned of misspelt variables already
             config = read_config(os.environ, REQUIRED_FOR_GOSSIP)

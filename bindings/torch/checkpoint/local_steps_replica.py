@@ -34,6 +34,8 @@ class ReplicaCheckpoints:
         self._per_process = 0
         """How many `PerProcess` the leader has registered."""
         self._retentions: dict[Path, Retention] = {}
+        if layout.has_followers:
+            per_process.follow_handovers(link, self._equal_in_replica, layout.replica, parameters)
         if parameters.excluded:
             self._register_with_worker([per_process.ExcludedState(parameters)], is_excluded_state=True)
 

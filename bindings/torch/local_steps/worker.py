@@ -358,12 +358,13 @@ class Worker:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
         return f"{progress['counts']['checksum']} {'' if self._settings['balance'] else self.steps}"
 
-    def announce_checkpoint(self, directory: Path) -> None:
-        """Note that this worker saves now. A warning follows later if the others have not saved too."""
-        if self._settings["balance"]:
-            self._checkpoint_check.note_checkpoint(directory, steps=0)  # the workers' step counts differ
-        else:
-            self._checkpoint_check.note_checkpoint(directory, self.steps)
+    def announce_checkpoint(self, directory: Path, when_known: Callable[[bool], None]) -> None:
+        """Note that this worker has saved. Later, `when_known` may be told whether the others have saved too."""
+        steps = 0 if self._settings["balance"] else self.steps  # with `balance`, the workers' step counts differ
+        self._checkpoint_check.note_checkpoint(directory, steps, when_known)
+
+    def announce_failed_checkpoint(self) -> None:
+        self._checkpoint_check.note_failure()
 
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""

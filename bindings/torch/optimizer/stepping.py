@@ -84,6 +84,7 @@ class Stepping:
         others = {name: tensor for name, tensor in named if id(tensor) not in settled}
         broadcast_tensors(store, others)
         self.registered_state = RegisteredState(self.keys, parameters, replicated=True)
+        self.registered_state.add_frozen(others)
         shared = SharedState(optimizer, parameters) if excludes else optimizer
         self.registered_state.add(shared, *([] if scaler is None else [scaler]))
         if excludes:
