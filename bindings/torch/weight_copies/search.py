@@ -113,10 +113,10 @@ class Search:
         masters = {}
         for tensor in own:
             candidates = [name for name in unpaired[tensor.shape] if is_wider(tensor, trained[name])]
-            name = self._first_match(tensor, candidates)
-            if name is not None:
-                masters[name] = tensor
-                unpaired[tensor.shape].remove(name)
+            match = self._first_match(tensor, candidates)
+            if match is not None:
+                masters[match] = tensor
+                unpaired[tensor.shape].remove(match)
         # Another network's constant vectors, such as those of a new LayerNorm, match too.
         paired = sum(tensor.numel() for tensor in masters.values())
         possible = min(sum(tensor.numel() for tensor in tensors) for tensors in (own, trained.values()))

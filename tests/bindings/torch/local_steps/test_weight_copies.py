@@ -3,7 +3,6 @@
 import copy
 import itertools
 from importlib.util import find_spec
-from types import SimpleNamespace
 
 import pytest
 
@@ -472,24 +471,20 @@ def test_the_trainers_schedule_free_optimizer_follows_the_rounds(make_job, tmp_p
 
         on_optimizer_step = on_step_end = note
 
-    def pull_away():
-        net, alone = Net(8, 8), SimpleNamespace(world_size=1)
-        other.on_train_begin(alone, SimpleNamespace(), None, model=net)
-        for _ in range(10):
-            net.bias.data += 1
-            other.on_step_end(alone, SimpleNamespace(), None)
-        other.on_train_end(alone, SimpleNamespace(), None)
-        return flat(net.parameters())
+    def trainer_of(store):
+        settings = {"optim": "schedule_free_adamw", "learning_rate": 0.01, "save_strategy": "no", "use_cpu": True}
+        arguments = transformers.TrainingArguments(tmp_path, max_steps=10, disable_tqdm=True, **settings)
+        data = [{"x": torch.ones(8) - 3 * store.rank}] * 80
+        trainer = transformers.Trainer(Net(8, 8), arguments, train_dataset=data)
+        LocalStepsCallback(kvstore=store, weight_copies="z", **EXACT).attach(trainer)
+        trainer.add_callback(offsets[store.rank])
+        return trainer
 
-    stores, offsets = make_job(2, min_workers=1).stores, Offsets()
-    other = LocalStepsCallback(kvstore=stores[0], **EXACT)
-    arguments = transformers.TrainingArguments(
-        tmp_path, max_steps=10, optim="schedule_free_adamw", learning_rate=0.01, save_strategy="no", use_cpu=True
-    )
-    trainer = transformers.Trainer(Net(8, 8), arguments, train_dataset=[{"x": torch.ones(8)}] * 80)
-    LocalStepsCallback(kvstore=stores[1], weight_copies="z", **EXACT).attach(trainer)
-    trainer.add_callback(offsets)
-    final, _ = together(pull_away, trainer.train)
-    torch.testing.assert_close(offsets.seen[1:-2:2], offsets.seen[:-2:2])
-    trainer.optimizer.eval()
-    assert torch.equal(flat(trainer.model.parameters()), final)
+    offsets = [Offsets(), Offsets()]
+    trainers = [trainer_of(store) for store in make_job(2).stores]
+    together(*(trainer.train for trainer in trainers))
+    for trainer, one in zip(trainers, offsets, strict=True):
+        assert len(one.seen) == 20
+        torch.testing.assert_close(one.seen[1:-2:2], one.seen[:-2:2])
+        trainer.optimizer.eval()
+    assert torch.equal(*(flat(trainer.model.parameters()) for trainer in trainers))
