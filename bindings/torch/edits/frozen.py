@@ -11,6 +11,9 @@ from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.parameters import Parameters, as_stored, is_sharded
 from torch import Tensor
 
+DRIFT = 0.5
+"""Loaded or reinitialized weights differ from the earlier ones by more than this share of their norm."""
+
 
 class FrozenEdits:
     """Finds changes to frozen parameters, except to those that change all the time, as an EMA teacher's do."""
@@ -21,6 +24,7 @@ class FrozenEdits:
         self._enabled = enabled
         self._known = self._fingerprints_of(tensors)
         self._changed: set[str] = set()
+        self._drifting: set[str] = set()
 
     def changed(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return those of `tensors` that are new, or changed by more than rounding since the last call."""
@@ -29,7 +33,14 @@ class FrozenEdits:
         sizes = norms([self._known[name] - before[name].to(self._known[name]) for name in kept])
         values = norms([self._known[name] for name in kept])
         changed = set[str]()
+        trained_shapes = {tensor.shape for tensor in self._parameters.tensors.values()}
         for name, size, value in zip(kept, sizes, values, strict=True):
+            # In half precision a moving average stalls, and moves again, in other rounds on each rank.
+            may_be_average = tensors[name].element_size() < 4 and tensors[name].shape in trained_shapes
+            if may_be_average and ROUNDING * value < size <= DRIFT * value:
+                self._drifting.add(name)
+            if name in self._drifting:
+                continue
             # A fault does not end the changes of a teacher, which go on in the other workers.
             goes_on = name in self._changed and not math.isfinite(size)
             if goes_on or size > rounding_of(tensors[name].dtype) * value:

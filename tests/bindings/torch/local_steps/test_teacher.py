@@ -384,3 +384,20 @@ def test_finish_does_not_spread_nan_that_no_round_can_leave_out(make_job, worker
         return bool(nn.utils.parameters_to_vector(run.net.parameters()).isfinite().all())
 
     assert make_job(workers).parallel(work) == [False] + [True] * (workers - 1)
+
+
+def test_a_teacher_in_half_precision_may_move_in_other_rounds_on_each_rank(make_job):
+    def script(store):
+        net = nn.ModuleDict({"student": network(), "teacher": network().requires_grad_(False)}).bfloat16()
+        optimizer = torch.optim.SGD(net.student.parameters())
+        local = LocalSteps(net, 1, store, None, optimizer=optimizer)
+        for step in range(6):
+            optimizer.step()
+            if step % 2 == store.rank:  # in the other steps, the update is lost in rounding
+                net.teacher[0].bias.mul_(1.02)
+            local.step()
+        local.finish()
+        return net.teacher[0].bias.tolist()
+
+    first, second = make_job(2).parallel(script)
+    assert first == second == pytest.approx((network()[0].bias * 1.02**3).tolist(), rel=0.02)
