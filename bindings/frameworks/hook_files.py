@@ -50,8 +50,11 @@ class HookFiles:
         previous = previous_in(self._directory, f"{self._prefix}.*")  # first, since other ranks may be saving
         if (whole := _latest_whole(self._labelled())) is None:
             discard(previous_versions(file)[1:])
-        else:
-            discard(version for version in previous if _label_of(version) != whole)
+            return
+        for version in previous:
+            is_repeated = _label_of(current_name(version)) == whole  # a resumed job may save the same step again
+            if is_repeated or _label_of(version) != whole:
+                discard([version])
 
     def by_rank(self) -> dict[int, Path]:
         """Return the files of the latest step that all ranks have saved, or else each rank's latest."""

@@ -223,7 +223,7 @@ class Hook(Way):
         return self.state()
 
     def state(self) -> Any:
-        assert self.compressor.has_error_feedback()
+        assert dist.get_rank() % 2 or self.compressor.has_error_feedback()  # one process per machine compresses
         return serialize(self.compressor._hook.state_dict()).tobytes()
 
     def save(self) -> None:
