@@ -136,6 +136,8 @@ def test_saving_waits_for_no_other_replica(make_job, tmp_path, caplog):
 def test_an_incomplete_checkpoint_after_the_last_round_is_reported(make_job, tmp_path, caplog, monkeypatch, end):
     at_exit = []
     monkeypatch.setattr(checkpoint_check, "AtExit", lambda close: (at_exit.append(close), Mock())[1])
+    monkeypatch.setattr(checkpoint_check, "EXIT_DEADLINE", 25.0)  # the next test is about missing it
+    caplog.set_level("DEBUG", "kvstore")  # shows why a check was not made
 
     def work(store):
         run = Run(store).train(3)
