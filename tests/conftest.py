@@ -11,7 +11,7 @@ import secrets
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import ExitStack
 from functools import cache
 from importlib.util import find_spec
@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from scripts.tools.fake_cuda import counters
 from tests.preloaded import SEED, python
 
 REAL = frozenset(("subprocess", "multiprocessing", "zmq", "ZmqTransport", "launch", "torch"))
@@ -96,8 +97,29 @@ def preloaded() -> list[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare the quick tests the import of large packages."""
-    return True if config.option.markexpr == "quick" and _needs_package(collection_path) else None
+    """Spare the quick tests the import of large packages, and the tests for GPUs that of all other tests."""
+    marks = config.option.markexpr
+    if marks == "quick" and _needs_package(collection_path):
+        return True
+    if marks.startswith("gpu") and collection_path.match("test_*.py") and not _may_need_gpu(collection_path):
+        return True
+    return None
+
+
+def _may_need_gpu(path: Path) -> bool:
+    """Whether the file gives the mark `gpu`, or a fixture in one of its folders does."""
+    folders = [folder for folder in path.parents if Path(__file__).parent in folder.parents]
+    sources = [path, *(folder / "conftest.py" for folder in folders)]
+    return any(source.exists() and "pytest.mark.gpu" in source.read_text() for source in sources)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """The fake CUDA runtime has all that a test needs, so a skip there means that it is broken."""
+    report = yield
+    if report.skipped and counters.is_active() and item.get_closest_marker("gpu"):
+        report.outcome, report.longrepr = "failed", f"skipped on the fake CUDA runtime: {report.longrepr}"
+    return report
 
 
 @cache

@@ -26,7 +26,7 @@ SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"
 TWINS = [
     "numba",
     pytest.param("cuda_on_host", marks=pytest.mark.processes),  # starts a compiler
-    pytest.param("cupy", marks=pytest.mark.gpu),
+    pytest.param("cupy", marks=[pytest.mark.gpu, pytest.mark.cupy]),
 ]
 
 

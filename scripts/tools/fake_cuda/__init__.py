@@ -2,8 +2,8 @@
 
     scripts/with-fake-cuda python train.py          # FAKE_CUDA_DEVICES=4 by default
 
-Device memory is host memory, and everything runs at once, in the calling thread. PyTorch's CUDA host code, its checks of
-dtypes and devices, pinned memory, streams, `ProcessGroupNCCL` and the frameworks' GPU branches are the real ones.
+Device memory is host memory, and everything runs at once, in the calling thread. PyTorch's CUDA host code, its checks
+of dtypes and devices, pinned memory, streams, `ProcessGroupNCCL` and the frameworks' GPU branches are the real ones.
 
 | file | job |
 |---|---|

@@ -8,6 +8,7 @@ print(counters.read().since(before).launches)
 from __future__ import annotations
 
 import ctypes
+import sys
 from typing import NamedTuple
 
 _SYMBOL = "fake_cuda_counters"
@@ -34,7 +35,7 @@ class Counts(NamedTuple):
 
 def is_active() -> bool:
     """Whether this process runs on the fake runtime."""
-    return hasattr(ctypes.CDLL(None), _SYMBOL)
+    return sys.platform == "linux" and hasattr(ctypes.CDLL(None), _SYMBOL)
 
 
 def read() -> Counts:

@@ -20,15 +20,40 @@ from torch.utils import _pytree as pytree
 from scripts.tools.fake_cuda import batch_norm
 
 WITHOUT_KERNELS = frozenset(
-    "empty empty_strided resize_ set_ record_stream is_pinned _pin_memory is_set_to _local_scalar_dense _reshape_alias "
-    "_efficientzerotensor _has_compatible_shallow_copy_type _fused_sdp_choice _assert_async".split()
+    [
+        "empty",
+        "empty_strided",
+        "resize_",
+        "set_",
+        "record_stream",
+        "is_pinned",
+        "_pin_memory",
+        "is_set_to",
+        "_local_scalar_dense",
+        "_reshape_alias",
+        "_efficientzerotensor",
+        "_has_compatible_shallow_copy_type",
+        "_fused_sdp_choice",
+        "_assert_async",
+    ]
 )
 """Their host code does all the work."""
-CUBLAS = frozenset("mm addmm _addmm_activation bmm baddbmm addbmm mv addmv dot vdot".split())
+CUBLAS = frozenset(["mm", "addmm", "_addmm_activation", "bmm", "baddbmm", "addbmm", "mv", "addmv", "dot", "vdot"])
 """That library has its own copy of the runtime, so their host code cannot run."""
 READ_RESULTS = frozenset(
-    "nonzero masked_select equal bincount repeat_interleave embedding_dense_backward _unique _unique2 unique_dim "
-    "unique_consecutive _coalesce".split()
+    [
+        "nonzero",
+        "masked_select",
+        "equal",
+        "bincount",
+        "repeat_interleave",
+        "embedding_dense_backward",
+        "_unique",
+        "_unique2",
+        "unique_dim",
+        "unique_consecutive",
+        "_coalesce",
+    ]
 )
 """Their host code waits for a kernel's result and goes on with it, so it cannot run either."""
 
@@ -162,9 +187,9 @@ def _host_view(tensor: Tensor) -> Tensor:
 
 def _write(target: Any, value: Any) -> None:
     """Results that serve only backward may have other sizes on the CPU. They are left out."""
-    if isinstance(target, Tensor) and isinstance(value, Tensor) and target is not value:
-        if target.numel() == value.numel():
-            _host_view(target).copy_(value.reshape(target.shape))
+    are_tensors = isinstance(target, Tensor) and isinstance(value, Tensor)
+    if are_tensors and target is not value and target.numel() == value.numel():
+        _host_view(target).copy_(value.reshape(target.shape))
 
 
 def _on_device(value: Any, device: Any) -> Any:

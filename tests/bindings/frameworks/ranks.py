@@ -14,16 +14,17 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def run_ranks(command, folder, ranks=2, timeout=240):
-    """Return each rank's output. All must succeed."""
+def run_ranks(command, folder, ranks=2, timeout=240, variables=lambda rank: {}):
+    """Return each rank's output. All must succeed. `variables` gives a rank further ones."""
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
     shared |= {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo"}
     logs, processes = [folder / f"rank{rank}.log" for rank in range(ranks)], []
     try:
         for rank, log in enumerate(logs):
-            variables = {name: str(value) for name, value in (shared | {"RANK": rank, "LOCAL_RANK": rank}).items()}
+            own = shared | {"RANK": rank, "LOCAL_RANK": rank} | variables(rank)
+            environment = os.environ | {name: str(value) for name, value in own.items()}
             with log.open("w") as output:
-                options = {"env": os.environ | variables, "stdout": output, "stderr": subprocess.STDOUT}
+                options = {"env": environment, "stdout": output, "stderr": subprocess.STDOUT}
                 processes.append(subprocess.Popen([*map(str, command)], **options))
         deadline = time.monotonic() + timeout
         while (running := [process for process in processes if process.poll() is None]) and time.monotonic() < deadline:

@@ -61,6 +61,7 @@ def test_fixed_width_decoded_in_one_pass_is_the_same(n: int, d: int, s: int, rng
 
 
 @pytest.mark.gpu
+@pytest.mark.cupy
 def test_device_agrees(rng: np.random.Generator) -> None:
     cupy = cupy_or_skip()
     from kvstore.compression.kernels.cuda import qsgd as qsgd_cupy

@@ -150,6 +150,7 @@ def cupy() -> Any:
 
 
 @pytest.mark.gpu
+@pytest.mark.cupy
 @pytest.mark.parametrize("compressed", [False, True])
 def test_device_arrays_give_the_same_as_host_arrays_and_stay_there(cupy: Any, compressed: bool) -> None:
     random = np.random.default_rng(59)

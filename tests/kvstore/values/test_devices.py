@@ -22,7 +22,10 @@ SETTINGS = [
 
 
 @pytest.fixture(
-    params=[pytest.param("pretend", marks=pytest.mark.processes), pytest.param("gpu", marks=pytest.mark.gpu)]
+    params=[
+        pytest.param("pretend", marks=pytest.mark.processes),
+        pytest.param("gpu", marks=[pytest.mark.gpu, pytest.mark.cupy]),
+    ]
 )
 def put(request):
     """put(values, device) makes a CuPy array. Device 0 stays the current one. On few GPUs, the numbers wrap around."""

@@ -1,10 +1,8 @@
 """The hooks and DistributedOptimizer under torchrun with four ranks that pass for two machines, on CPUs and GPUs."""
 
-import subprocess
-import sys
-
 import pytest
 
+from tests.cuda.machines import under_torchrun
 from tests.scripts.test_examples import run_program
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -21,7 +19,7 @@ rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 kv = kvstore.create("dist_sync")
 os.environ["GROUP_RANK"] = str(2 * rank // size)
 if DEVICE == "cuda":
-    torch.cuda.set_device(rank)
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
 
 def model():
@@ -83,10 +81,6 @@ def test_two_machines_on_cpus(tmp_path, preloaded):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("ranks", [2, 4])
-def test_two_machines_on_gpus(ranks, tmp_path):
-    if torch.cuda.device_count() < ranks:
-        pytest.skip(f"the all-reduce over NCCL between {ranks} ranks needs {ranks} GPUs")
+def test_two_machines_on_gpus(ranks, tmp_path, preloaded):
     (program := tmp_path / "program.py").write_text(f"DEVICE = 'cuda'\n{PROGRAM}")
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", program]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=600, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    under_torchrun(preloaded, program, tmp_path, gpus=ranks // 2)

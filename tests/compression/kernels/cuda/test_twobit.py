@@ -33,6 +33,7 @@ def test_launches_every_kernel_by_its_name() -> None:
 
 
 @pytest.mark.gpu
+@pytest.mark.cupy
 @pytest.mark.parametrize("threshold", ["auto", 0.5])
 def test_a_key_on_the_device_is_encoded_there_and_decoded_anywhere(
     cupy: ModuleType, rng: np.random.Generator, threshold: str | float
@@ -56,6 +57,7 @@ def test_a_key_on_the_device_is_encoded_there_and_decoded_anywhere(
 
 
 @pytest.mark.gpu
+@pytest.mark.cupy
 def test_refuses_on_the_device_too(cupy: ModuleType) -> None:
     encoder = KeyEncoder("w", 100, np.dtype(np.float32))
     gradient = cupy.ones(100, np.float32)

@@ -1,0 +1,53 @@
+"""Runs a program on several machines with several GPUs each, all on this host, on real GPUs or on fake ones."""
+
+import os
+from unittest import mock
+
+import pytest
+
+from scripts.tools.fake_cuda import counters
+from tests.bindings.frameworks.ranks import run_ranks
+from tests.scripts.test_examples import run_program
+
+
+def need_gpus(count):
+    if pytest.importorskip("torch").cuda.device_count() < count:
+        pytest.skip(f"needs {count} GPUs")
+
+
+def need_counters():
+    if not counters.is_active():
+        pytest.skip("reads the counters of the fake CUDA runtime: scripts/test --cuda")
+
+
+def visible_devices(machines, gpus):
+    """Return each machine's CUDA_VISIBLE_DEVICES. The fake runtime has as many devices as that names."""
+    if not counters.is_active():
+        need_gpus(machines * gpus)
+    return [",".join(str(machine * gpus + gpu) for gpu in range(gpus)) for machine in range(machines)]
+
+
+def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2):
+    """One process group of all ranks, as `torchrun --nnodes` starts it. Return each rank's output."""
+    devices = visible_devices(machines, gpus)
+
+    def variables(rank):
+        machine, local_rank = divmod(rank, gpus)
+        return {
+            "TORCHELASTIC_RUN_ID": "test",
+            "GROUP_RANK": machine,
+            "GROUP_WORLD_SIZE": machines,
+            "LOCAL_RANK": local_rank,
+            "LOCAL_WORLD_SIZE": gpus,
+            "CUDA_VISIBLE_DEVICES": devices[machine],
+        }
+
+    return run_ranks([*preloaded, program, *arguments], folder, machines * gpus, variables=variables)
+
+
+def under_launch(preloaded, program, *arguments, machines=2, gpus=2):
+    """A process group on each machine, as `gradkv launch -- torchrun` starts them. Return the job's output."""
+    torchrun = [*preloaded, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={gpus}", "--no-python"]
+    line = f"gradkv launch -n {machines} --gpus-per-worker {gpus} -- python train.py"
+    with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=",".join(visible_devices(machines, gpus))):
+        return run_program(line, program, [*torchrun, *preloaded], *map(str, arguments))
