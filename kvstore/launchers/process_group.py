@@ -11,7 +11,8 @@ import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -21,7 +22,10 @@ from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
 from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wait_for_scheduler
 from kvstore.launchers.torchrun import random_job
+from kvstore.network.nccl_interface import nccl_interface
 
+_LEAST_LEADER_TIMEOUT = timedelta(hours=6)
+_GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
 _MEETINGS: Counter[str] = Counter()
 _ATTEMPT: list[str] = []  # the name of this attempt, once it is known
 
@@ -78,6 +82,8 @@ def introduce(timeout: float | None = None) -> Rendezvous:
 def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = None, backend: str | None = None) -> Any:
     """Create a process group for each list of ranks, and return that of this process. Every process calls it.
 
+    By default the groups have the timeout of the default group, where PyTorch would give them that of their backend.
+
     PyTorch names a group's keys in the store by the group's number. After a restart by torchrun, a rank that is early
     would read the address that a peer had before. So these groups get a store of this attempt. Raises JoinError.
     """
@@ -91,9 +97,42 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
     rendezvous.values(range(world.size()), seconds)
     groups[world] = before[0], rendezvous.store
     try:
-        return new_subgroups_by_enumeration([list(members) for members in ranks], timeout, backend)[0]
+        with _gloo_on_nccl_interface(backend):
+            return new_subgroups_by_enumeration([*map(list, ranks)], timeout or group_timeout(), backend)[0]
     finally:
         groups[world] = before
+
+
+def group_timeout(group: Any = None) -> timedelta:
+    """Return the timeout that the user gave to a process group, by default to the default group."""
+    from torch import distributed
+
+    group = group or distributed.group.WORLD
+    backends = [group._get_backend(device) for device in group._device_types]
+    options = [getattr(backend, "options", None) for backend in backends]  # some backends of third parties have none
+    timeouts: list[timedelta] = [each._timeout for each in options if hasattr(each, "_timeout")]
+    return max(timeouts, default=distributed.default_pg_timeout)
+
+
+def leader_timeout() -> timedelta:
+    """Return how long a rank waits for the one of its machine that exchanges through a store.
+
+    That one has the store's deadlines, which progress extends, and gloo reports its death at once.
+    """
+    return max(_LEAST_LEADER_TIMEOUT, group_timeout())
+
+
+@contextmanager
+def _gloo_on_nccl_interface(backend: str | None) -> Iterator[None]:
+    """Gloo would listen at the address of the host name, often a loopback address. `new_group` takes no other."""
+    if backend != "gloo" or _GLOO_INTERFACE in os.environ or not (interface := nccl_interface()):
+        yield
+        return
+    os.environ[_GLOO_INTERFACE] = interface
+    try:
+        yield
+    finally:
+        del os.environ[_GLOO_INTERFACE]
 
 
 class ProcessGroup:

@@ -6,7 +6,9 @@ use several. `LOCAL_RANK` is never set: Hugging Face's accelerate would take it 
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import subprocess
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +22,8 @@ from kvstore.server.launch.output import counted
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 """ROCm applies ROCR first. HIP, or else CUDA, then selects among the GPUs that are left, by position."""
 AMD_NODES = Path("/sys/class/kfd/kfd/topology/nodes")
+WSL_NVIDIA_SMI = Path("/usr/lib/wsl/lib/nvidia-smi")
+"""Where WSL2 has it. That folder is not on PATH in a login by ssh."""
 ANSWER = 20.0  # seconds for nvidia-smi, which may have to wake the GPUs
 
 
@@ -76,9 +80,10 @@ def find_gpus(environment: Mapping[str, str], per_worker: int = 0) -> Gpus:
 
 def _nvidia(environment: Mapping[str, str]) -> list[str]:
     """Return the numbers of NVIDIA's GPUs, or the UUIDs of their MIG instances if there are any."""
+    program = shutil.which("nvidia-smi", path=environment.get("PATH", os.defpath)) or WSL_NVIDIA_SMI
     try:
         listed = subprocess.run(
-            ["nvidia-smi", "-L"], env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True,
+            [program, "-L"], env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True,
             timeout=ANSWER, check=False,
         ).stdout  # fmt: skip
     except (OSError, subprocess.TimeoutExpired):

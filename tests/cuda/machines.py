@@ -27,8 +27,8 @@ def visible_devices(machines, gpus):
     return [",".join(str(machine * gpus + gpu) for gpu in range(gpus)) for machine in range(machines)]
 
 
-def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2):
-    """One process group of all ranks, as `torchrun --nnodes` starts it. Return each rank's output."""
+def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2, **options):
+    """One process group of all ranks, as `torchrun --nnodes` starts it. Options and result are `run_ranks`'."""
     devices = visible_devices(machines, gpus)
 
     def variables(rank):
@@ -42,7 +42,7 @@ def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2):
             "CUDA_VISIBLE_DEVICES": devices[machine],
         }
 
-    return run_ranks([*preloaded, program, *arguments], folder, machines * gpus, variables=variables)
+    return run_ranks([*preloaded, program, *arguments], folder, machines * gpus, variables=variables, **options)
 
 
 def under_launch(preloaded, program, *arguments, machines=2, gpus=2):

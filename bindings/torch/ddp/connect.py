@@ -8,12 +8,12 @@ the background has communicators of its own, and never NCCL's. They are built fr
 
 from __future__ import annotations
 
-import atexit
 import secrets
-import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -24,18 +24,18 @@ from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.streams.connect import fastest, own_host
 from kvstore.config import Config
-from kvstore.errors import AddressError
-from kvstore.launchers.process_group import node_name
+from kvstore.errors import AddressError, PeerLostError, listed_ranks
+from kvstore.launchers.process_group import leader_timeout, node_name
 from kvstore.network.addresses import is_loopback, outward_host
+from kvstore.runtime.thread import AtExit
 from torch import Tensor
 
-LEADER_TIMEOUT = timedelta(hours=6)
-"""How long a rank waits for the one that exchanges through a store. That has the store's deadlines, which progress
-extends, and gloo reports its death at once."""
+_EXIT_SECONDS = 10.0
+"""How long a process that exits waits for its own last sums within the machine."""
 
 _NCCL: WeakKeyDictionary[Any, Channel] = WeakKeyDictionary()
 """The channel within this machine for each NCCL group. All its hooks share it until the process exits, because the
-ranks have to shut it down together, and the garbage collector would not."""
+garbage collector would close it at a different time on each rank."""
 
 
 def connect(group: Any, device: torch.device) -> tuple[BaseChannel, Machine | None]:
@@ -53,7 +53,7 @@ def connect_within(size: int, device: torch.device) -> tuple[Channel, Channel]:
         return lone_channel(), lone_channel()
     group = dist.group.WORLD
     with reporting(dist.get_rank()):
-        return _Connector(group, sending_device(group, device)).connect_within(range(size), LEADER_TIMEOUT)
+        return _Connector(group, sending_device(group, device)).connect_within(range(size), leader_timeout())
 
 
 def lone_channel() -> Channel:
@@ -133,7 +133,15 @@ class _Connector:
                 device = dist.ProcessGroupGloo.create_device(hostname=self._host())
                 options = dist.ProcessGroupGloo._Options()
                 options._devices, options._timeout = [device], timeout
-        return Channel(dist.ProcessGroupGloo(*self._place(purpose, ranks), options), ranks=ranks)
+        try:
+            backend = dist.ProcessGroupGloo(*self._place(purpose, ranks), options)
+        except RuntimeError as error:  # all ranks have just made a collective call, so none of them hangs
+            raise PeerLostError(
+                f"rank {self._group.rank()} could not open the hook's connections among ranks {listed_ranks(ranks)}. "
+                "Unless one of them has ended, they cannot reach each other at the addresses on which they listen: set "
+                f"GLOO_SOCKET_IFNAME on each machine to the interface that leads to the others. Gloo reported: {error}"
+            ) from error
+        return Channel(backend, ranks=ranks)
 
     def _host(self) -> str:
         host = own_host(self._name)
@@ -148,13 +156,18 @@ class _Connector:
             options._timeout = self._timeout
             backend = dist.ProcessGroupNCCL(*self._place("sums", ranks), options)
             _NCCL[self._group] = Channel(backend, self._device, ranks)
-            atexit.register(_shut_down, _NCCL[self._group])
+            AtExit(partial(_abort_at_exit, _NCCL[self._group]))
         return _NCCL[self._group]
 
 
-def _shut_down(channel: Channel) -> None:
-    """Let NCCL finish its work. After an uncaught exception it is aborted, since the other ranks may never come."""
-    if channel.backend is None or hasattr(sys, "last_value"):
-        channel.close()
-    else:
-        channel.backend.shutdown()
+def _abort_at_exit(channel: Channel, failed: bool) -> None:
+    """NCCL's orderly shutdown is a collective, and an exit by `sys.exit(1)` looks like any other here. So always abort.
+
+    The other ranks may still need this rank's last sums. Its stream waits for those, so it gets time to finish.
+    """
+    if channel.backend is not None and not failed:
+        done = torch.cuda.current_stream(channel.device).record_event()
+        deadline = time.monotonic() + _EXIT_SECONDS
+        while not done.query() and time.monotonic() < deadline:
+            time.sleep(0.01)
+    channel.close()

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from kvstore import joined
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, Steps, finish
-from kvstore.bindings.torch.ddp.connect import LEADER_TIMEOUT, lone_channel
+from kvstore.bindings.torch.ddp.connect import lone_channel
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.store_channel import KEY_PREFIX, StoreChannel
 from kvstore.bindings.torch.launched import worker_name
@@ -27,7 +27,7 @@ from kvstore.config import ENVIRONMENT, read_config
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.factory import STORES
 from kvstore.launchers.place import start_timeout
-from kvstore.launchers.process_group import Rendezvous, new_subgroups, rank_and_size
+from kvstore.launchers.process_group import Rendezvous, leader_timeout, new_subgroups, rank_and_size
 from kvstore.store import KVStore
 from torch import Tensor
 
@@ -94,7 +94,7 @@ def find_job() -> Job | None:
         names = Rendezvous("codec_hook", worker_name(), timeout).values(range(size), timeout)
         _JOBS[world] = None
         if len(set(names)) == 1:
-            _JOBS[world] = Job(Channel(new_subgroups([range(size)], LEADER_TIMEOUT, "gloo")))
+            _JOBS[world] = Job(Channel(new_subgroups([range(size)], leader_timeout(), "gloo")))
     return _JOBS[world]
 
 

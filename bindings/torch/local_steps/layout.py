@@ -38,7 +38,15 @@ from kvstore.errors import CheckpointError, ConfigError
 from kvstore.group.group import SingleProcessGroup, ranks_by_host
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import start_timeout
-from kvstore.launchers.process_group import ProcessGroup, Rendezvous, introduce, new_subgroups, node_name, rank_and_size
+from kvstore.launchers.process_group import (
+    ProcessGroup,
+    Rendezvous,
+    group_timeout,
+    introduce,
+    new_subgroups,
+    node_name,
+    rank_and_size,
+)
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
 from kvstore.store import KVStore
 
@@ -274,7 +282,7 @@ class Layout:
         for ddp in spanning:
             if self._narrow_group is None:
                 backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
-                self._narrow_group = new_subgroups(self._replicas, backend=backend)
+                self._narrow_group = new_subgroups(self._replicas, group_timeout(ddp.process_group), backend)
                 self._log_narrowing(size)
             wrappers.narrow(ddp, self._narrow_group)
             self._narrowed_wrappers.add(ddp)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from datetime import timedelta
 from typing import Any
 
 import numpy as np
@@ -16,14 +15,11 @@ from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import ConfigError
 from kvstore.group.group import Gathered, Group
-from kvstore.launchers.process_group import new_subgroups
+from kvstore.launchers.process_group import leader_timeout, new_subgroups
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
 
-LEADER_TIMEOUT = timedelta(hours=6)
-"""How long followers wait for a leader that is in a round. The leader has the store's deadlines, and if it dies, gloo
-reports it at once. NCCL's watchdog would end the wait for a slow link after ten minutes."""
 BARRIER_WARNING_SECONDS = 60.0
 
 
@@ -38,7 +34,8 @@ class Replica(Group):
         if any(len(ranks) > 1 for ranks in replicas):
             self._ranks = next(sorted(ranks) for ranks in replicas if dist.get_rank() in ranks)
             self.position = self._ranks.index(dist.get_rank())
-            self._group = new_subgroups(replicas, LEADER_TIMEOUT, "gloo")
+            # Not NCCL, whose watchdog would end the followers' wait for a round on a slow link.
+            self._group = new_subgroups(replicas, leader_timeout(), "gloo")
         self.size = len(self._ranks)
         self.rank = self._ranks[self.position]
 

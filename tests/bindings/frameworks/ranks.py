@@ -14,8 +14,8 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def run_ranks(command, folder, ranks=2, timeout=240, variables=lambda rank: {}):
-    """Return each rank's output. All must succeed. `variables` gives a rank further ones."""
+def run_ranks(command, folder, ranks=2, timeout=240, variables=lambda rank: {}, exit_code=0):
+    """Return each rank's output. All must end with `exit_code`. `variables` gives a rank further ones."""
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
     shared |= {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": 1, "GLOO_SOCKET_IFNAME": "lo"}
     logs, processes = [folder / f"rank{rank}.log" for rank in range(ranks)], []
@@ -38,5 +38,5 @@ def run_ranks(command, folder, ranks=2, timeout=240, variables=lambda rank: {}):
             process.terminate()
             process.wait()
     outputs = [log.read_text() for log in logs]
-    assert codes == [0] * ranks, "\n".join([f"exit codes {codes}", *outputs])
+    assert codes == [exit_code] * ranks, "\n".join([f"exit codes {codes}", *outputs])
     return outputs

@@ -35,6 +35,7 @@ def test_workers_divide_what_the_user_made_visible(environment, each, names, exp
 
 def test_the_drivers_are_asked_where_no_variable_is_set(tmp_path, monkeypatch):
     monkeypatch.setattr(gpus, "AMD_NODES", tmp_path)
+    monkeypatch.setattr(gpus, "WSL_NVIDIA_SMI", tmp_path / "missing")
     environment, tool = {"PATH": str(tmp_path)}, tmp_path / "nvidia-smi"
     with pytest.raises(ConfigError, match="--gpus-per-worker is 1, but this machine has 0 GPUs"):
         find_gpus(environment, 1)
@@ -47,6 +48,13 @@ def test_the_drivers_are_asked_where_no_variable_is_set(tmp_path, monkeypatch):
     assert find_gpus(environment).ids == ("0", "1")
     tool.write_text(tool.read_text() + "echo '  MIG 1g.5gb      Device  0: (UUID: MIG-cc)'\n")
     assert find_gpus(environment).ids == ("MIG-cc",)
+
+
+def test_wsl_has_gpus_although_nvidia_smi_is_not_on_the_path(tmp_path, monkeypatch):
+    (tool := tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho 'GPU 0: NVIDIA GeForce RTX 4090 (UUID: GPU-aa)'\n")
+    tool.chmod(0o700)
+    monkeypatch.setattr(gpus, "WSL_NVIDIA_SMI", tool)
+    assert find_gpus({"PATH": str(tmp_path / "bin")}, 1).ids == ("0",)
 
 
 @pytest.mark.parametrize("hidden", ["", "-1", "NoDevFiles"])

@@ -7,7 +7,6 @@ everything from what they have all-gathered over the first channel, so they all 
 from __future__ import annotations
 
 import contextlib
-import fnmatch
 import itertools
 import logging
 import os
@@ -24,6 +23,7 @@ from kvstore.bindings.torch.ddp.streams.channel import StreamChannel
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.errors import AddressError, KVStoreError
 from kvstore.network.addresses import advertised_host, host_fingerprint, join_tcp, parse_ports
+from kvstore.network.nccl_interface import nccl_interface
 from kvstore.network.tunnel import FAR, LinkStatus, Tunnel
 
 log = logging.getLogger("kvstore")
@@ -106,7 +106,7 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
 
 def own_host(secret: str) -> str:
     """Return the address of gloo's or NCCL's interface, else that on the route to the master. Raises AddressError."""
-    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or _nccl_interface()
+    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or nccl_interface()
     master = os.environ.get("MASTER_ADDR", "")
     if not master and not interface:
         master = socket.gethostname()
@@ -116,16 +116,6 @@ def own_host(secret: str) -> str:
         if interface:
             raise AddressError(f"it has no address on interface {interface!r}") from error
         raise AddressError(f"it has no route to {master!r}") from error
-
-
-def _nccl_interface() -> str:
-    """Return the first interface that NCCL_SOCKET_IFNAME selects: it lists prefixes, or names after '='."""
-    wanted, names = os.environ.get("NCCL_SOCKET_IFNAME", ""), [name for _, name in socket.if_nameindex()]
-    if wanted.startswith("="):
-        patterns = wanted[1:].split(",")
-    else:
-        patterns = [f"{prefix}*" for prefix in wanted.split(",") if prefix]
-    return next((name for pattern in patterns for name in fnmatch.filter(names, pattern)), "")
 
 
 def _listen(host: str, ports: str) -> socket.socket:
