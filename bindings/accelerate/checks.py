@@ -13,7 +13,7 @@ from torch import nn
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_for_fsdp2
-from kvstore.bindings.frameworks.wrappers import sharding_of
+from kvstore.bindings.frameworks.wrappers import ddp_around, sharding_of
 from kvstore.bindings.torch.ddp.job import has_other_workers, refuse_sharding_under_launch
 from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
@@ -22,6 +22,7 @@ log = logging.getLogger("kvstore")
 
 LAUNCH = "start several processes with `torchrun` or `accelerate launch`"
 _ON_CPU = "on the CPU, also pass TrainingArguments(use_cpu=True) or Accelerator(cpu=True)"
+_SMALL_MODEL_BYTES = 2**24
 
 
 def check_compression(accelerator: Any, model: nn.Module) -> None:
@@ -61,6 +62,18 @@ def warn_of_dispatching(loaders: Iterable[Any], remedy: str) -> None:
     """Warn if a data loader broadcasts each batch from rank 0, which is the default for an `IterableDataset`."""
     if dist.is_initialized() and any(map(internals.dispatches_batches, loaders)):
         log.warning("rank 0 broadcasts every batch to all machines, which defeats local steps: pass %s", remedy)
+
+
+def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
+    """Warn if `prepare` has sent a large model to other machines. It is too late for this run, but not for the next."""
+    on_this_machine = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
+    has_crossed = on_this_machine < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
+    size = sum(parameter.nbytes for ddp in ddp_around(model) for parameter in ddp.parameters())
+    if has_crossed and size > _SMALL_MODEL_BYTES and accelerator.is_main_process:
+        log.warning(
+            "accelerator.prepare has broadcast all %.0f MB of the model to the other machines. To send only what they "
+            "lack, call kvstore.bindings.accelerate.skip_initial_broadcast(accelerator) before it", size / 1e6,
+        )  # fmt: skip
 
 
 def _check_data_parallel(accelerator: Any, model: nn.Module, method: str, replica_size: int | None = None) -> None:

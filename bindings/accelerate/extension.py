@@ -51,6 +51,9 @@ class Extension:
         self.cycles[module] = cycle
         self._metrics = IntervalMetrics(self, time.monotonic())
 
+    def own_tensors(self, module: nn.Module) -> set[int]:
+        return {tensor for cycle in self.cycles.values() for tensor in cycle.own_tensors(module)}
+
     def count(self, kind: type[LifeCycle]) -> int:
         return sum(isinstance(cycle, kind) for cycle in self.cycles.values())
 

@@ -34,6 +34,22 @@ log = logging.getLogger("kvstore")
 _WITHOUT_DISPATCHING = "Accelerator(dataloader_config=DataLoaderConfiguration(dispatch_batches=False))"
 
 
+def skip_initial_broadcast(accelerator: Any) -> None:
+    """Have `accelerator.prepare` send only the weights that differ between processes, instead of the whole model.
+
+    All processes still start with rank 0's parameters and buffers. Call it on every process, before `prepare`.
+
+    Raises:
+        ConfigError: a model has been prepared already.
+        MismatchError: (from `prepare`) as `kvstore.bindings.torch.wrap_in_ddp`.
+    """
+    _check_accelerator(accelerator)
+    internals.check(accelerator)
+    if internals.prepared(accelerator).models and internals.has_initial_broadcast(accelerator):
+        raise ConfigError("a model has been prepared already: call skip_initial_broadcast before accelerator.prepare")
+    internals.replace_initial_broadcast(accelerator, Extension.of(accelerator).own_tensors)
+
+
 def compress_gradients(
     accelerator: Any, model: nn.Module, compression_params: Compression = AUTO, *, exempt: Patterns = ()
 ) -> None:
@@ -60,6 +76,7 @@ def compress_gradients(
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
     if compressor.start(Training(model, accelerator.device, remedy)):
         extension.add(module, compressor)
+        _skip_later_broadcasts(accelerator, model)
         stand_in_for_ddp(extension.patches, accelerator, model, compressor)
 
 
@@ -79,8 +96,7 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
         MismatchError: the machines differ in their dataset's length or their batch size.
         NotSupportedError: machines may join or leave the job.
     """
-    if not hasattr(accelerator, "register_save_state_pre_hook"):
-        raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
+    _check_accelerator(accelerator)
     internals.check(accelerator)
     job, prepared = find_job(), internals.prepared(accelerator)
     is_prepared = any(loader is other for other in prepared.loaders)
@@ -148,6 +164,7 @@ def use_local_steps(
     started = cycle.start(training)
     if started:
         extension.add(module, cycle)
+        _skip_later_broadcasts(accelerator, model)
         # A script may prepare its model again, with a new optimizer, after it has unfrozen layers.
         internals.after_prepare(extension.patches, accelerator, "prepare_model", cycle.add_ddp)
         internals.after_prepare(
@@ -279,9 +296,19 @@ def _accelerated_position(local: LocalSteps, processes: int) -> int:
     return local.steps * processes
 
 
-def _check_arguments(accelerator: Any, model: nn.Module) -> None:
+def _skip_later_broadcasts(accelerator: Any, model: nn.Module) -> None:
+    """A script may prepare its model again, or further models."""
+    checks.warn_of_initial_broadcast(accelerator, model)
+    internals.replace_initial_broadcast(accelerator, Extension.of(accelerator).own_tensors)
+
+
+def _check_accelerator(accelerator: Any) -> None:
     if not hasattr(accelerator, "register_save_state_pre_hook"):
         raise refused("accelerator", type(accelerator).__name__, "an accelerate.Accelerator")
+
+
+def _check_arguments(accelerator: Any, model: nn.Module) -> None:
+    _check_accelerator(accelerator)
     if not isinstance(model, nn.Module):
         raise refused("model", type(model).__name__, "the module that accelerator.prepare returned")
 

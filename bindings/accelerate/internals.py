@@ -6,7 +6,7 @@
 | `load_state` | wrapped | its hook runs before the model is loaded |
 | `log`, `free_memory`, `prepare_optimizer`, `prepare_model`, `prepare_scheduler` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
-| `prepare_model`, `ddp_handler` | replaced, in a Trainer | `DistributedDataParallelKwargs` has no `init_sync` |
+| `ddp_handler` | replaced during `prepare_model` | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
 | `gradient_state.active_dataloader`, its `rng_types` | read; cleared | each pass would begin with a broadcast |
 | the class `BatchSamplerShard` | recognized | a prepared loader keeps no reference to the original |
@@ -17,18 +17,23 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from functools import partial, partialmethod
+from collections.abc import Callable, Collection
+from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
+from torch import nn
 from torch.utils.data import IterableDataset
 
 from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
+from kvstore.bindings.torch.initial_sync import synchronize, without_broadcast
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 _WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")
+_WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
+"""The accelerators that `replace_initial_broadcast` has patched."""
 
 
 def check(accelerator: Any) -> None:
@@ -166,17 +171,35 @@ def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Calla
     patches.wrap(accelerator, name, prepare)
 
 
-def skip_initial_broadcast(accelerator: Any, condition: Callable[[], bool]) -> None:
-    """Have DDP created with `init_sync=False` whenever `condition` holds."""
+def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module], Collection[int]]) -> None:
+    """Have `prepare` send only the weights that differ, for as long as the accelerator lives. Later calls do nothing.
+
+    `own_tensors`: as `LifeCycle.own_tensors`.
+    """
     check(accelerator)
-    accelerator.prepare_model = partial(_prepare_model, accelerator, condition)
+    if accelerator in _WITHOUT_BROADCAST:
+        return
+    _WITHOUT_BROADCAST.add(accelerator)
 
+    def prepare_model(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        # The handler is replaced only now, because scripts change or replace it until they train.
+        handler = accelerator.ddp_handler or sys.modules["accelerate"].DistributedDataParallelKwargs()
+        require("accelerate", handler, "to_kwargs", "register_comm_hook")
+        options = handler.to_kwargs()
 
-def _prepare_model(accelerator: Any, condition: Callable[[], bool], *args: Any, **kwargs: Any) -> Any:
-    with Patches() as patches:
-        if (handler := accelerator.ddp_handler) is not None and condition():
-            require("accelerate", handler, "to_kwargs", "register_comm_hook")
-            options = handler.to_kwargs() | {"init_sync": False}
-            stand_in = SimpleNamespace(to_kwargs=lambda: options, register_comm_hook=handler.register_comm_hook)
+        def after_wrapping(ddp: Any) -> None:
+            synchronize(ddp, options, own_tensors(ddp.module))
+            handler.register_comm_hook(ddp)
+
+        with Patches() as patches:
+            stand_in = SimpleNamespace(to_kwargs=lambda: without_broadcast(options), register_comm_hook=after_wrapping)
             patches.set(accelerator, "ddp_handler", stand_in)
-        return type(accelerator).prepare_model(accelerator, *args, **kwargs)
+            return method(*args, **kwargs)
+
+    Patches().wrap(accelerator, "prepare_model", prepare_model)
+
+
+def has_initial_broadcast(accelerator: Any) -> bool:
+    """Whether `prepare` has DDP broadcast the whole model."""
+    options = {} if accelerator.ddp_handler is None else accelerator.ddp_handler.to_kwargs()
+    return accelerator not in _WITHOUT_BROADCAST and "init_sync" not in options

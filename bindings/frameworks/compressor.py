@@ -27,6 +27,7 @@ from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
 from kvstore.bindings.torch.ddp.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
 from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_step
 from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.parameters import has_elements
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
@@ -35,6 +36,8 @@ from kvstore.errors import ConfigError, MismatchError, NotSupportedError
 from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")
+
+_FEW_BUFFER_BYTES = 2**20
 
 
 class Compressor(LifeCycle):
@@ -214,4 +217,19 @@ class Compressor(LifeCycle):
         named = ddp if module is ddp.module else module
         hook = codec_hook(self._compression_params, ddp.process_group, model=named, exempt=self._exempt)
         ddp.register_comm_hook(None, hook)
+        if not self._spans_groups and dist.get_rank() == 0:  # otherwise DDP's broadcasts stay within a machine
+            _warn_of_large_buffers(ddp)
         return hook
+
+
+def _warn_of_large_buffers(ddp: nn.parallel.DistributedDataParallel) -> None:
+    """Only the user knows whether the buffers are constant, so DDP's broadcast of them is not turned off."""
+    buffer_bytes = sum(buffer.nbytes for buffer in ddp.modules_buffers if has_elements(buffer))
+    gradient_bytes = sum(p.numel() for p in ddp.parameters() if p.requires_grad) // 4  # at two bits per element
+    if ddp.broadcast_buffers and buffer_bytes > max(gradient_bytes, _FEW_BUFFER_BYTES):
+        log.warning(
+            "DDP broadcasts %.1f MB of buffers uncompressed in every step, against about %.1f MB of compressed "
+            "gradients. If they are constant, and equal on all ranks, pass broadcast_buffers=False to DDPStrategy or "
+            "DistributedDataParallelKwargs, or ddp_broadcast_buffers=False to TrainingArguments",
+            buffer_bytes / 1e6, gradient_bytes / 1e6,
+        )  # fmt: skip

@@ -49,6 +49,10 @@ class LifeCycle(ABC):
     It can be created before the process group exists. A copy has the settings, but takes no part in a run.
     """
 
+    def own_tensors(self, module: nn.Module) -> set[int]:
+        """Return the `id` of each tensor of a model that keeps its rank's values when the framework wraps it."""
+        return set()
+
     @abstractmethod
     def start(self, training: Training) -> bool:
         """Begin a run. Returns False, with a warning, in a single process: call no other method then."""

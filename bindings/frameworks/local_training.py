@@ -16,7 +16,7 @@ from __future__ import annotations
 import inspect
 import logging
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -33,6 +33,7 @@ from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN, VERSION
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.bindings.torch.parameters import Exclusion
 from kvstore.bindings.torch.sharding import independent_replicas
 from kvstore.bindings.torch.store import open_store
 from kvstore.errors import ConfigError, ParameterError, nearest_first
@@ -82,6 +83,8 @@ class LocalTraining(LifeCycle):
         self._settings: dict[str, Any] = {
             name: dict(one) if isinstance(one, Mapping) else one for name, one in settings.items()
         }
+        if isinstance(settings.get("exclude"), Iterator):  # such as `head.parameters()`; it is read more than once
+            self._settings["exclude"] = list(settings["exclude"])
         self.sync_every = sync_interval(settings.get("sync_every"), self._settings.pop("every", None))
         self._settings["sync_every"] = self.sync_every
         self.replica_size: int | None = settings.get("replica_size")
@@ -106,6 +109,9 @@ class LocalTraining(LifeCycle):
         if isinstance(store, str) and store_name(store).startswith("dist_"):
             return store
         return None
+
+    def own_tensors(self, module: torch.nn.Module) -> set[int]:
+        return Exclusion(self._settings.get("exclude")).select(module)
 
     def start(self, training: Training, **defaults: Any) -> bool:
         """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""

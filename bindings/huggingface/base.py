@@ -10,6 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from torch import nn
+
+from kvstore.bindings.accelerate.internals import replace_initial_broadcast
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
@@ -85,7 +88,10 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
 
     def _prepare(self, trainer: Any) -> None:
         """Change how the Trainer will wrap its model. A second call changes nothing more."""
-        raise NotImplementedError
+        replace_initial_broadcast(trainer.accelerator, partial(_own_tensors, trainer))
+
+    def _own_tensors(self, module: nn.Module) -> set[int]:
+        return self._cycle.own_tensors(module)
 
     def _new_run(self, state: Any) -> TrainerRun | None:
         """Return the run that calls `on_train_begin` now, or None if something other than a Trainer calls it."""
@@ -147,3 +153,8 @@ class CommunicationCallback(TrainerCallback, Generic[Cycle]):  # type: ignore[mi
         if self._run is not None:
             self._run.close()
         self._run = None
+
+
+def _own_tensors(trainer: Any, module: nn.Module) -> set[int]:
+    """Ask the callbacks that the Trainer has when it wraps the model."""
+    return {tensor for each in callbacks_of(trainer, CommunicationCallback) for tensor in each._own_tensors(module)}

@@ -44,6 +44,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         self._share_data = share_data
 
     def _prepare(self, trainer: Any) -> None:
+        super()._prepare(trainer)
         choose_mesh(trainer.accelerator)
         if self._share_data and trainer not in _SHARDING_TRAINERS:
             _SHARDING_TRAINERS.add(trainer)

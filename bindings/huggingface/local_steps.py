@@ -12,7 +12,6 @@ from typing import Any
 import torch
 
 from kvstore.bindings.accelerate import checks
-from kvstore.bindings.accelerate.internals import skip_initial_broadcast
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -33,7 +32,7 @@ from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.parameters import named_tensors, refused
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 
@@ -118,9 +117,14 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._data = None
 
     def _prepare(self, trainer: Any) -> None:
-        # DDP would broadcast the whole model at the start, while `LocalSteps` sends only what differs.
-        skip_initial_broadcast(trainer.accelerator, partial(_uses_local_steps, trainer))
+        super()._prepare(trainer)
         choose_mesh(trainer.accelerator, self._cycle.replica_size)
+
+    def _own_tensors(self, module: torch.nn.Module) -> set[int]:
+        own = super()._own_tensors(module)
+        if self._settings.get("sync_frozen") is False:
+            own |= {id(tensor) for _, tensor in named_tensors(module) if not tensor.requires_grad}
+        return own
 
     def on_train_begin(self, args: Any, state: Any, control: Any, model: Any = None, **others: Any) -> None:
         """Join the job, and load this replica's state if the Trainer resumes.
@@ -292,10 +296,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     def _flush(self) -> None:
         if self._collectives is not None:
             self._collectives.flush()
-
-
-def _uses_local_steps(trainer: Any) -> bool:
-    return bool(callbacks_of(trainer, LocalStepsCallback))
 
 
 def _replica_state(trainer: Any) -> list[ReplicaState]:

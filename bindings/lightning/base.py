@@ -63,6 +63,8 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
         return vars(self) | {"_cycle": copy.copy(self._cycle), "_module": None, "_metrics": None, "_frozen": []}
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if trainer.world_size > 1:
+            internals.replace_initial_broadcast(trainer, partial(_own_tensors, trainer))
         if stage != "fit":
             if self._module is not None:  # a checkpoint during validation or testing has the state of the last run
                 internals.watch_slurm_signal(trainer)
@@ -177,6 +179,12 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
                 "unfreeze it before a new call of fit(), or freeze it only in on_train_start and use "
                 "strategy='ddp_find_unused_parameters_true'", name,
             )  # fmt: skip
+
+
+def _own_tensors(trainer: Any, module: Any) -> set[int]:
+    """Ask the callback that the Trainer has now."""
+    ours = [callback for callback in trainer.callbacks if isinstance(callback, CommunicationCallback)]
+    return {tensor for callback in ours for tensor in callback._cycle.own_tensors(module)}
 
 
 def _replica_state(trainer: Any) -> list[Any]:

@@ -3,6 +3,8 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `strategy._ddp_comm_hook`, `_layer_sync` | read | the strategy does not show its arguments |
+| `strategy.configure_ddp`, `_ddp_kwargs` | wrapped; replaced during it | no hook directly follows the wrapping in DDP |
+| `_sync_module_states` | replaced during `strategy.setup` | each evaluation broadcasts the model, and has no switch |
 | `_logger_connector.should_update_logs` | read | no hook says when Lightning logs |
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
 | `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
@@ -20,12 +22,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Collection
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.bindings.frameworks.patches import Patches, require
+from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
+from kvstore.bindings.torch.initial_sync import synchronize, synchronize_unwrapped, without_broadcast
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")
@@ -47,6 +52,8 @@ _OF_CALLBACKS = {"Timer": "_interval", "ModelCheckpoint": "_train_time_interval"
 
 _in_slurm_handler: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
 """For each Trainer that `watch_slurm_signal` has patched: whether its handler is running."""
+_WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
+"""The strategies that `replace_initial_broadcast` has patched."""
 
 
 def check(trainer: Any) -> None:
@@ -65,6 +72,40 @@ def _is_ddp(trainer: Any) -> bool:
 
 def has_comm_hook(trainer: Any) -> bool:
     return _is_ddp(trainer) and trainer.strategy._ddp_comm_hook is not None
+
+
+def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collection[int]]) -> None:
+    """Have `fit` and evaluations send only the weights that differ, for as long as the Trainer's strategy lives.
+
+    `own_tensors`: as `LifeCycle.own_tensors`. Later calls do nothing.
+    """
+    strategy = trainer.strategy
+    if not _is_ddp(trainer) or strategy in _WITHOUT_BROADCAST:
+        return
+    package = type(trainer.fit_loop).__module__.partition(".")[0]
+    ddp_module = sys.modules[type(trainer.fit_loop).__module__.partition(".loops.")[0] + ".strategies.ddp"]
+    require(package, trainer, "strategy.configure_ddp", "strategy._ddp_kwargs")
+    require(package, ddp_module, "_sync_module_states")
+
+    def configure_ddp(method: Callable[[], None]) -> None:
+        options = strategy._ddp_kwargs
+        with Patches() as patches:
+            patches.set(strategy, "_ddp_kwargs", without_broadcast(options))
+            method()
+        for ddp in ddp_around(strategy.model):
+            synchronize(ddp, options, own_tensors(ddp.module))
+
+    def before_evaluation(module: Any) -> None:
+        synchronize_unwrapped(module, strategy.root_device, own_tensors(module))
+
+    def setup(method: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with Patches() as patches:
+            patches.set(ddp_module, "_sync_module_states", before_evaluation)
+            method(*args, **kwargs)
+
+    _WITHOUT_BROADCAST.add(strategy)
+    Patches().wrap(strategy, "configure_ddp", configure_ddp)
+    Patches().wrap(strategy, "setup", setup)
 
 
 def is_accumulating(trainer: Any) -> bool:

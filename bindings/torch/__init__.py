@@ -8,6 +8,7 @@
 | API | for scripts based on | the optimizer runs |
 |---|---|---|
 | `codec_hook`, `comm_hook` | DistributedDataParallel | in torch.optim |
+| `wrap_in_ddp` | DistributedDataParallel, whose initial broadcast it avoids | |
 | `rank_in_job` | `DistributedSampler`, with `codec_hook` under `gradkv launch` | |
 | `DistributedOptimizer`, `broadcast_parameters`, `broadcast_optimizer_state` | Horovod, BytePS | in torch.optim |
 | `LocalSteps` | DiLoCo: one round per 100 steps | in torch.optim, and the outer optimizer in the store |
@@ -25,6 +26,7 @@ except ModuleNotFoundError as error:
 
 from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook, rank_in_job
+from kvstore.bindings.torch.initial_sync import wrap_in_ddp
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.sampler import ElasticSampler
 from kvstore.bindings.torch.module import Module
@@ -46,4 +48,5 @@ __all__ = [
     "codec_hook",
     "comm_hook",
     "rank_in_job",
+    "wrap_in_ddp",
 ]

@@ -1,0 +1,186 @@
+"""Replaces DDP's initial broadcast, which sends the whole model, by `equalize`, which sends only what differs.
+
+All bindings take the same two steps: they create DDP with `without_broadcast(options)`, and call `synchronize` before
+any other code sees the wrapper. The script's own `init_sync` is among the options:
+
+| `init_sync` | trained parameters | frozen parameters and buffers |
+|---|---|---|
+| not given | equalized | equalized, if DDP would have sent them |
+| True | broadcast by DDP | broadcast by DDP |
+| False | equalized, because their gradients are averaged | left alone, with a warning if they differ |
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Collection, Mapping
+from contextlib import closing
+from itertools import zip_longest
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
+from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device, timeout_of
+from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.equalize import equalize
+from kvstore.bindings.torch.parameters import has_elements, refused
+from kvstore.errors import MismatchError, OperationTimeoutError, PeerLostError
+from kvstore.group.group import Group
+from kvstore.launchers.process_group import node_name
+from kvstore.values.dtypes import NDArray
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+log = logging.getLogger("kvstore")
+
+_TOPIC = "the initial weights"
+
+
+def wrap_in_ddp(module: nn.Module, **options: Any) -> DistributedDataParallel:
+    """Return `DistributedDataParallel(module, **options)`, without sending weights that the ranks have already.
+
+    All ranks start with rank 0's parameters and buffers, as usual. But they compare checksums first, and only tensors
+    that differ are sent, once to each machine. Every rank calls it.
+
+    Raises:
+        ParameterError: `module` is not a module.
+        MismatchError: the ranks' parameters differ in number, shape or dtype, or in which of them are trained.
+        PeerLostError, OperationTimeoutError: another rank has exited, or does not make this call.
+    """
+    if not isinstance(module, nn.Module):
+        raise refused("module", type(module).__name__, "a torch.nn.Module")
+    ddp = DistributedDataParallel(module, **without_broadcast(options))
+    synchronize(ddp, options)
+    return ddp
+
+
+def without_broadcast(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keyword arguments for DDP, given the script's."""
+    return {"init_sync": False, **options}
+
+
+def synchronize(ddp: DistributedDataParallel, options: Mapping[str, Any], own: Collection[int] = ()) -> None:
+    """Do what a new wrapper has omitted. Raises as `wrap_in_ddp`.
+
+    Args:
+        options: those that `without_broadcast` was given.
+        own: the `id` of each tensor that belongs to its rank, besides those that DDP ignores.
+    """
+    if options.get("init_sync"):
+        return
+    # `broadcast_buffers=False` also leaves them out at the start, but `forward_sync_buffers=False` does not.
+    with_buffers = ddp.broadcast_buffers or options.get("forward_sync_buffers") is not None
+    tensors = _shared_tensors(ddp.module, ddp.parameters_to_ignore, own, with_buffers)
+    _synchronize(tensors, ddp.process_group, ddp.device, with_untrained="init_sync" not in options)
+
+
+def synchronize_unwrapped(module: nn.Module, device: torch.device, own: Collection[int] = ()) -> None:
+    """`synchronize` among all ranks, for a model that a framework broadcasts without DDP."""
+    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    tensors = _shared_tensors(module, ignored, own, with_buffers=True)
+    _synchronize(tensors, dist.group.WORLD, device, with_untrained=True)
+
+
+def _shared_tensors(
+    module: nn.Module, ignored: Collection[str], own: Collection[int], with_buffers: bool
+) -> dict[str, Tensor]:
+    named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
+    return {name: t for name, t in named if name not in ignored and id(t) not in own and has_elements(t)}
+
+
+def _synchronize(tensors: Mapping[str, Tensor], group: Any, device: torch.device, with_untrained: bool) -> None:
+    if group.size() == 1:
+        return
+    sent = {name: tensor for name, tensor in tensors.items() if with_untrained or tensor.requires_grad}
+    try:
+        with closing(_StartChannel(group, device)) as channel:
+            _check_same_model(channel, sent)
+            # DDP goes by the order of the tensors. `torch.compile` on some machines would change their names.
+            equalize(channel, {str(number): tensor for number, tensor in enumerate(sent.values())}, _TOPIC)
+            if not with_untrained:
+                _warn_if_different(channel, {name: tensor for name, tensor in tensors.items() if name not in sent})
+    except (OperationTimeoutError, PeerLostError) as error:
+        raise type(error)(
+            f"rank {dist.get_rank()} failed while the ranks compared or sent their initial weights: another rank has "
+            f"ended, hangs, or does not wrap its model in the same way ({error.__cause__ or error})"
+        ) from error
+
+
+def _check_same_model(channel: BaseChannel, tensors: Mapping[str, Tensor]) -> None:
+    """Stand in for DDP's check of the shapes, which `init_sync=False` turns off too. It raises on all ranks."""
+    forms = [_form(tensor) for tensor in tensors.values()]
+    if len(set(channel.all_gather(zlib.crc32(repr(forms).encode()), _TOPIC, int).values())) == 1:
+        return
+    models = channel.all_gather([*zip(tensors, forms, strict=True)], _TOPIC, list[tuple[str, str]])
+    for rank, model in models.items():
+        for (first_name, first_form), (name, form) in zip_longest(models[0], model, fillvalue=("", "")):
+            if form != first_form:
+                found = f"{name!r}, {form}" if form else "no further tensor"
+                wanted = f"{first_name!r}, {first_form}" if first_form else "no further tensor"
+                raise MismatchError(
+                    f"rank {channel.ranks[rank]} has {found}, where rank {channel.ranks[0]} has {wanted}: create the "
+                    "same model on all ranks",
+                    rank=channel.ranks[rank],
+                    key=name or first_name,
+                )
+
+
+def _form(tensor: Tensor) -> str:
+    """Describe what has to be the same on all ranks. DDP's buckets hold gradients in their parameter's memory order."""
+    if tensor.requires_grad:
+        return f"trained, of {tensor.dtype} with shape {tuple(tensor.shape)} and strides {tensor.stride()}"
+    if isinstance(tensor, nn.Parameter):
+        return f"frozen, of {tensor.dtype} with shape {tuple(tensor.shape)}"
+    return f"a buffer of {tensor.dtype}"  # `equalize` gives it rank 0's shape
+
+
+def _warn_if_different(group: Group, tensors: Mapping[str, Tensor]) -> None:
+    # Scripts also turn the broadcast off for quantized subclasses of Tensor, whose bytes cannot be read.
+    own = {name: checksum(tensor) for name, tensor in tensors.items() if type(tensor) in (Tensor, nn.Parameter)}
+    by_rank = group.all_gather(own, _TOPIC, dict[str, int]).values()
+    differing = [name for name in own if any(other.get(name, own[name]) != own[name] for other in by_rank)]
+    if differing and group.rank == 0:
+        log.warning(
+            "%r differs between the ranks (%d untrained tensors in all), and init_sync=False leaves it so. Unless that "
+            "is intended, remove init_sync: only tensors that differ are then sent", differing[0], len(differing),
+        )  # fmt: skip
+
+
+class _StartChannel(_TransferChannel):
+    """A channel on the user's process group. As in DDP's broadcast, a tensor enters each machine only once."""
+
+    def __init__(self, group: Any, device: torch.device) -> None:
+        super().__init__(group, sending_device(group, device), timeout_of(group, device))
+        self.ranks = dist.get_process_group_ranks(group)
+        self._machines: list[list[int]] = []
+
+    def _all_gather_tensor(self, message: Tensor) -> list[Tensor]:
+        """Equal ranks need nothing else. For an all-to-all, NCCL would connect every pair of them."""
+        messages = [torch.empty_like(message, device=self.device) for _ in range(self.size)]
+        with reporting(dist.get_rank()):
+            dist.all_gather(messages, message.to(self.device), group=self.backend)
+        return [other.cpu() for other in messages]
+
+    def transfer(
+        self, data: NDArray | None, sizes: Mapping[int, int], receivers: Collection[int], topic: str
+    ) -> dict[int, NDArray]:
+        """There is one sender. The first receiver of each other machine passes the bytes on within it."""
+        ((source, size),) = sizes.items()
+        self._machines = self._machines or self.find_hosts(node_name())
+        direct: list[int] = []
+        relayed: dict[int, list[int]] = {}
+        for machine in self._machines:
+            lacking = [rank for rank in machine if rank in receivers]
+            if source in machine or len(lacking) < 2:
+                direct += lacking
+            else:
+                direct.append(lacking[0])
+                relayed[lacking[0]] = lacking[1:]
+        received = super().transfer(data, sizes, direct, topic)
+        for relay, others in relayed.items():
+            passed_on = super().transfer(received[source] if self.rank == relay else None, {relay: size}, others, topic)
+            if passed_on:
+                received = {source: passed_on[relay]}
+        return received
