@@ -78,6 +78,10 @@ def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
     )
 
 
+def check_only_weights_that_differ_are_sent_at_the_start():
+    life_cycles.initial_weights(CompressionCallback)
+
+
 def check_a_changed_lightning_is_refused():
     life_cycles.changed_lightning(CompressionCallback)
 

@@ -1,6 +1,7 @@
 """What Lightning does to any callback. Each function takes a function that makes one, and runs on every rank."""
 
 import copy
+import os
 import pickle
 import re
 from pathlib import Path
@@ -27,7 +28,8 @@ from lightning.pytorch.tuner import Tuner
 
 from kvstore.bindings.lightning import CompressionCallback
 from kvstore.bindings.torch import codec_hook
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.errors import CheckpointError, ConfigError, MismatchError, NotSupportedError
+from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 
 class TwoOptimizers(Net):
@@ -140,6 +142,46 @@ def other_stages(make):
     run.trainer.fit_loop.max_epochs = 2
     run.trainer.fit(run.net, range(5))
     assert same_on_all_ranks(weights(run.net)) and not torch.equal(weights(run.net), run.weights)
+
+
+class AdaptedNet(pl.LightningModule):
+    """Notes which of its tensors are not rank 0's when it creates its optimizer, and when an evaluation begins."""
+
+    def __init__(self):
+        super().__init__()
+        self.net = Adapted(int(os.environ["RANK"]))
+
+    def training_step(self, batch):
+        return self.net(torch.tensor([batch]))["loss"]
+
+    def test_step(self, batch):
+        self.differing = differing(self.net)
+
+    validation_step = predict_step = test_step
+
+    def configure_optimizers(self):
+        self.differing = differing(self.net)
+        return torch.optim.SGD(self.net.head.parameters(), 0.1)
+
+
+def initial_weights(make):
+    make_trainer([]).test(Net(), range(1), verbose=False)  # there is a process group from now on
+    with sends_base(0):
+        run = fit(make(), net=AdaptedNet(), max_steps=2)
+        assert run.net.differing == [] and same_on_all_ranks(run.weights[-100:])
+        run.trainer.save_checkpoint(FOLDER / "adapted.ckpt")
+        run.trainer.fit_loop.epoch_loop.max_steps = 3
+        run.trainer.fit(run.net, range(5))
+        fit(make(), net=AdaptedNet(), max_steps=3, ckpt_path=FOLDER / "adapted.ckpt")
+        for evaluate in (run.trainer.test, run.trainer.validate, make_trainer([make()]).predict):
+            evaluate(net := AdaptedNet(), range(1))
+            assert net.differing == []
+    with sends_base(1):
+        fit(make(), net=AdaptedNet(), max_steps=1, strategy=DDPStrategy(init_sync=True))
+    with sends_base(1):  # other Trainers are as they were
+        make_trainer([]).test(AdaptedNet(), range(1), verbose=False)
+    with pytest.raises(MismatchError, match=r"rank 1 has 'backbone\.0\.weight', trained, .* shape \(65, 64\)"):
+        fit(make(), net=Net(64 + int(os.environ["RANK"])), max_steps=1)
 
 
 def tuner(make):

@@ -267,6 +267,14 @@ def check_a_checkpoint_after_an_exception_resumes_with_a_warning():
     life_cycles.exception_on_one_rank(make, "lacks the outer optimizer", "all replicas resume from rank 0's model")
 
 
+def check_only_weights_that_differ_are_sent_at_the_start():
+    life_cycles.initial_weights(LocalStepsCallback)
+    net = life_cycles.AdaptedNet()
+    run = fit(LocalStepsCallback(exclude=iter([net.net.frozen])), net=net, max_steps=1)
+    run.trainer.test(net, range(1), verbose=False)
+    assert not same_on_all_ranks(net.net.frozen.data)
+
+
 def check_a_changed_lightning_is_refused():
     life_cycles.changed_lightning(make)
 

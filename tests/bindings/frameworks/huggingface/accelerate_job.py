@@ -1,6 +1,7 @@
 """Checks of the binding for accelerate. Each of two ranks runs this program."""
 
 import math
+import os
 import re
 from unittest import mock
 
@@ -22,10 +23,11 @@ from probes import (
     weights,
 )
 
-from kvstore.bindings.accelerate import compress_gradients, use_local_steps
+from kvstore.bindings.accelerate import compress_gradients, skip_initial_broadcast, use_local_steps
 from kvstore.compat import discovery
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from tests.bindings.frameworks.searches import search_allowed
+from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 TOPK = {"type": "topk", "ratio": 0.05}
 LOCAL = {"sync_every": 4, "outer_lr": 0.7, "outer_momentum": 0.9}
@@ -174,6 +176,47 @@ def check_the_inner_module_and_a_combined_optimizer_train_the_same():
         arguments = training.accelerator, training.model.module, training.optimizer
         training.local = use_local_steps(*arguments, compression_params=None, **LOCAL)
         assert torch.equal(training.run(), whole)
+
+
+def adapted_training(accelerator, model):
+    return accelerator.prepare(model, torch.optim.SGD(model.head.parameters(), 0.1))
+
+
+def check_only_weights_that_differ_are_sent_at_the_start():
+    for start in (compress_gradients, use_local_steps):
+        accelerator = Accelerator(cpu=True, kwargs_handlers=[DistributedDataParallelKwargs(static_graph=True)])
+        model = Adapted(dist.get_rank())
+        with sends_base(0):
+            skip_initial_broadcast(accelerator)
+            ddp, optimizer = adapted_training(accelerator, model)
+            assert differing(model) == [] and ddp.static_graph  # also if the script makes no further call
+            start(accelerator, ddp, *[optimizer] * (start is use_local_steps))
+        accelerator.free_memory()
+
+
+def check_a_broadcast_of_the_whole_model_is_reported_and_not_repeated():
+    accelerator, model = Accelerator(cpu=True), Adapted(dist.get_rank())
+    with sends_base(1):
+        ddp, _ = adapted_training(accelerator, model)
+    with pytest.raises(ConfigError, match=r"skip_initial_broadcast before accelerator\.prepare"):
+        skip_initial_broadcast(accelerator)
+    small_limit = mock.patch("kvstore.bindings.accelerate.checks._SMALL_MODEL_BYTES", 1000)
+    with warnings_logged() as messages, small_limit, mock.patch.dict(os.environ, LOCAL_WORLD_SIZE="1"):
+        compress_gradients(accelerator, ddp)
+    assert ("has broadcast all 1 MB" in "".join(messages)) == accelerator.is_main_process
+    with sends_base(0):
+        adapted_training(accelerator, later := Adapted(dist.get_rank()))
+    assert differing(later) == []
+
+
+def check_large_buffers_are_reported():
+    for broadcasts in (True, False):
+        handler = DistributedDataParallelKwargs(broadcast_buffers=broadcasts)
+        accelerator, model = Accelerator(cpu=True, kwargs_handlers=[handler]), Adapted(0)
+        model.register_buffer("mask", torch.ones(2000, 1000, dtype=torch.bool))
+        with warnings_logged() as messages:
+            compress_gradients(accelerator, accelerator.prepare(model))
+        assert ("2.0 MB of buffers" in "".join(messages)) == (broadcasts and accelerator.is_main_process)
 
 
 def check_mistakes_are_reported():

@@ -55,7 +55,8 @@ def test_one_trainer_per_worker(scenario, request, preloaded):
 @pytest.mark.parametrize("page", ["huggingface", "accelerate"])
 def test_the_guides_programs_train_one_model(page, number, preloaded, tmp_path, monkeypatch):
     first, code = programs(page)[number].split("\n", 1)
-    assert len(programs(page)) == 2 and 2 <= code.count("  # added") <= 3
+    added_lines = {"huggingface": (2, 2), "accelerate": (3, 4)}
+    assert len(programs(page)) == 2 and code.count("  # added") == added_lines[page][number]
     program = tmp_path / "train.py"
     program.write_text(code + FINGERPRINT)
     monkeypatch.setenv("ACCELERATE_USE_CPU", "1")

@@ -2,6 +2,7 @@
 
 import copy
 import math
+import os
 import pickle
 import re
 import shutil
@@ -37,6 +38,7 @@ from kvstore.compat import trainer_search
 from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from tests.bindings.frameworks.searches import search_allowed
+from tests.bindings.torch.initial_weights import Adapted, differing, sends_base
 
 TOPK = {"type": "topk", "ratio": 0.05}
 TOKENS = torch.randint(64, (44, 8), generator=torch.Generator().manual_seed(0))
@@ -410,6 +412,30 @@ def check_lora_sends_only_adapters():
     assert sent_since(before) < 4 * len(weights(language_model())) / 4, "the base model was broadcast"
     whole = trained(local_steps(), model=lora(dist.get_rank()), save_steps=3, **options)
     assert torch.equal(trained(local_steps(), model=lora(0), resume="lora/checkpoint-3", **options), whole)
+
+
+def check_only_weights_that_differ_are_sent_at_the_start():
+    rank, found = int(os.environ["RANK"]), []
+
+    class Start(transformers.TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **others):
+            found.append(differing(model))
+
+    for make in (CompressionCallback, local_steps):
+        options = {"name": "adapted", "max_steps": 2, "save_steps": 1}
+        trainer = trainer_for(Start, make(), model=Adapted(rank), **options)
+        with sends_base(0):
+            trainer.train()
+            assert found.pop() == []
+            trainer.evaluate()
+            trainer.train()
+            trainer_for(make(), model=Adapted(rank), **options).train("adapted/checkpoint-1")
+            with search_allowed(trainer_search):
+                trainer_for(kind=partial(Trainer, callbacks=[make()]), model=Adapted(rank), max_steps=1).train()
+
+    for settings, kept in [({"exclude": "saved"}, ["saved"]), ({"sync_frozen": False}, ["frozen", "saved", "unsaved"])]:
+        trainer_for(LocalStepsCallback(**settings), Start, model=Adapted(rank), max_steps=1).train()
+        assert found.pop() == (kept if rank else [])
 
 
 def check_slow_settings_are_reported():

@@ -2,6 +2,7 @@
 
 import os
 import pkgutil
+from unittest import mock
 
 import pytest
 import torch
@@ -77,9 +78,10 @@ def trl_trainer(name, *callbacks, kind=None, arguments=None, data=None, **option
 
 def train(trainer):
     """Return the notices of collectives: that of `LocalSteps` for frequent ones, and that of the callback."""
-    with warnings_logged() as messages:
+    initial_broadcast = mock.patch("torch.nn.parallel.distributed._sync_module_states")
+    with warnings_logged() as messages, initial_broadcast as broadcast:
         trainer.train()
-    assert same_on_all_ranks(weights(trainer.model))
+    assert not broadcast.called and same_on_all_ranks(weights(trainer.model))
     return [notice for message in messages for notice in (GLOBAL_GATHER, NOTICE) if notice in message]
 
 
