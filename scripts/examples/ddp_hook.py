@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 from torch.nn.functional import cross_entropy
 
 import kvstore
-from kvstore.bindings.torch import comm_hook
+from kvstore.bindings.torch import comm_hook, wrap_in_ddp
 
 epochs = int(sys.argv[1]) if len(sys.argv) > 1 else 20
 torch.set_num_threads(1)  # fastest for a model this small, and the workers share this machine
@@ -36,7 +36,7 @@ sampler = torch.utils.data.DistributedSampler(train)
 loader = torch.utils.data.DataLoader(train, batch_size=32, sampler=sampler)
 
 net = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
-ddp = torch.nn.parallel.DistributedDataParallel(net)
+ddp = wrap_in_ddp(net)  # DistributedDataParallel, which then sends only the initial weights that differ
 ddp.register_comm_hook(None, comm_hook(kv, {"type": "2bit"}))
 optimizer = torch.optim.SGD(ddp.parameters(), lr=0.2, momentum=0.5)
 

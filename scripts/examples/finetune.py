@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer, get_inverse_sqrt_schedule
 
 import kvstore
-from kvstore.bindings.torch import LocalSteps
+from kvstore.bindings.torch import LocalSteps, wrap_in_ddp
 
 LENGTH, HELD_OUT, WARMUP = 64, 64, 5  # tokens per sequence, sequences never trained on, warm-up steps
 
@@ -58,7 +58,7 @@ def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every:
     model = wrapped = AutoModelForCausalLM.from_pretrained(name).float().to(device)
     if kv is None:
         torch.distributed.init_process_group()
-        wrapped = torch.nn.parallel.DistributedDataParallel(model, init_sync=False)
+        wrapped = wrap_in_ddp(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     schedule = get_inverse_sqrt_schedule(optimizer, WARMUP)
     local = LocalSteps(model, optimizer=optimizer, ddp=() if wrapped is model else wrapped, sync_every=sync_every)
