@@ -68,7 +68,7 @@ def warn_of_initial_broadcast(accelerator: Any, model: nn.Module) -> None:
     """Warn if `prepare` has sent a large model to other machines. It is too late for this run, but not for the next."""
     on_this_machine = int(os.environ.get("LOCAL_WORLD_SIZE", accelerator.num_processes))
     has_crossed = on_this_machine < accelerator.num_processes and internals.has_initial_broadcast(accelerator)
-    size = sum(parameter.nbytes for ddp in ddp_around(model) for parameter in ddp.parameters())
+    size = sum(p.numel() * p.element_size() for ddp in ddp_around(model) for p in ddp.parameters())
     if has_crossed and size > _SMALL_MODEL_BYTES and accelerator.is_main_process:
         log.warning(
             "accelerator.prepare has broadcast all %.0f MB of the model to the other machines. To send only what they "
