@@ -110,7 +110,7 @@ def group_timeout(group: Any = None) -> timedelta:
     group = group or distributed.group.WORLD
     backends = [group._get_backend(device) for device in group._device_types]
     options = [getattr(backend, "options", None) for backend in backends]  # some backends of third parties have none
-    timeouts: list[timedelta] = [each._timeout for each in options if hasattr(each, "_timeout")]
+    timeouts: list[timedelta] = [each._timeout for each in options if each is not None]
     return max(timeouts, default=distributed.default_pg_timeout)
 
 
