@@ -30,7 +30,8 @@ class MasterSGD(torch.optim.Optimizer):
         """PyTorch casts the state to the parameters' dtype."""
         super().load_state_dict(state_dict)
         for index, state in state_dict["state"].items():
-            self.state[self.param_groups[0]["params"][index]] = {name: one.clone() for name, one in state.items()}
+            parameter = self.param_groups[0]["params"][index]
+            self.state[parameter] = {name: one.to(parameter.device, copy=True) for name, one in state.items()}
 
 
 class Beside:
