@@ -276,7 +276,7 @@ class LocalSteps:
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
         self._optimizers.follow_copies(stateful_objects)
-        with self.schedules.registering(stateful_objects):
+        with self.schedules.registering(stateful_objects), self._copies.loading():
             self._checkpoints.register(stateful_objects)
         self._copies.align()
 
@@ -537,7 +537,8 @@ class LocalSteps:
         self._round_check.after_load()
 
     def _after_store_load(self) -> None:
-        self._checkpoints.after_store_load()
+        with self._copies.loading():
+            self._checkpoints.after_store_load()
         self._after_load()
 
     def _after_load(self) -> None:

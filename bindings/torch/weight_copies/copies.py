@@ -262,6 +262,10 @@ class WeightCopies:
     def _on_save(self, optimizer: Any, state_dict: dict[str, Any]) -> None:
         """A periodic checkpoint reads the state within a round, before the copies have moved."""
         known = self._known[optimizer]
+        if self._is_loading and known.saved is not None:
+            # A leader passes the loaded state on to its followers before its own copies have been aligned.
+            state_dict[SAVED] = known.saved
+            return
         copies = [copy for copy in self._copies() if copy.owner is known]
         if not copies:
             return

@@ -23,6 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 import kvstore
 from kvstore.bindings.torch import LocalSteps
 from tests.bindings.torch.local_steps.calls import recorded_calls
+from tests.bindings.torch.local_steps.copying_optimizers import Beside
 
 FOLDER, NESTED = Path(sys.argv[1]), "nested" in sys.argv
 EXACT = {"sync_every": 4, "outer_merge": "mean", "compression_params": None}
@@ -252,6 +253,24 @@ def check_resized_buffers():
     local.close()
 
 
+def check_followers_get_loaded_master_weights():
+    """The leader passes its optimizer's state on before its own masters have taken the loaded values."""
+    ddp = DistributedDataParallel(model(0).bfloat16())
+    ddp.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
+    ddp.register_forward_hook(lambda _, __, output: output.float())
+    inner = Beside(ddp.parameters())
+    inner.zero_grad = ddp.zero_grad
+    local = LocalSteps(ddp, optimizer=inner.optimizer, **EXACT)
+    local.register_state(inner.optimizer)
+    train(ddp, inner, local, 2)
+    local.kvstore.save(FOLDER / "masters")
+    saved = copy.deepcopy(list(inner.masters.values()))
+    train(ddp, inner, local, 3)
+    local.kvstore.load(FOLDER / "masters")
+    assert all(map(torch.equal, inner.masters.values(), saved))
+    local.close()
+
+
 def check_given_objects_need_no_search():
     """Only the leaders load weights, which their hooks notice. The followers have to get them too."""
     for is_wrapped in (False, True):
@@ -363,6 +382,7 @@ else:
     check_excluded()
     check_refused_within_a_replica()
     check_resized_buffers()
+    check_followers_get_loaded_master_weights()
     check_a_script_that_gives_no_objects_may_wrap_its_model_again()
     check_one_machine(check_ddp())
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes
