@@ -32,6 +32,10 @@ class LateTeachers:
                 with contextlib.suppress(ParameterError):  # it is no optimizer, or has no hooks
                     self._hooks.add(stateful)
 
+    @property
+    def were_late(self) -> bool:
+        return bool(self._has_changed)
+
     def before_step(self, optimizer: Optimizer | None = None) -> None:
         """Compare. Only the first call counts."""
         if self._has_changed is None:

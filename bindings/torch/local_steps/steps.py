@@ -64,7 +64,7 @@ class ReplicaSteps:
                     link.edits.before_round()
                     worker.step()
                     link.edits.after_round()
-                    if self._have_schedulers_stepped():
+                    if self._have_schedulers_stepped() and not worker.awaits_teachers:
                         worker.kvstore.checkpoints.steps.settle()
         else:
             with link.call(between_rounds=True) as worker:

@@ -115,6 +115,8 @@ class Worker:
         self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
         self._late_schedulers: LateSchedulers | None = None
         self._late_teachers: LateTeachers | None = None
+        self._were_teachers_late: bool | None = None
+        """After the last round that a checkpoint copied. None before the first."""
         excluded_keys = copy.copy(self._keys)
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
@@ -184,6 +186,15 @@ class Worker:
         """Whether this worker waits for the job's untrained state; see `Handover`."""
         return self._handover.is_stale and self._handover.has_state
 
+    @property
+    def awaits_teachers(self) -> bool:
+        """Whether the script is expected to update a teacher that belongs to the step that a checkpoint has copied."""
+        if self._late_teachers is None:
+            return False
+        if self._were_teachers_late is None:
+            return bool(self._frozen.modified.known or self._registered_state.untrained_modules())
+        return self._were_teachers_late
+
     def check_stale(self) -> bool:
         """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
         may_be_left_out = self.kvstore.num_workers >= MIN_WORKERS and self._settings["outlier_factor"] is not None
@@ -231,6 +242,8 @@ class Worker:
         if self._late_schedulers is not None:
             self._late_schedulers.close()
             self._late_schedulers = None
+        if self._late_teachers is not None:
+            self._were_teachers_late = self._late_teachers.were_late
         self._close_late_teachers()
         if not self.syncs_next:
             self._local.step(self._tensors())

@@ -19,6 +19,7 @@ from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState  # noqa: 
 from kvstore.bindings.torch.checkpoint.serialize import deserialize  # noqa: E402
 from kvstore.bindings.torch.edits import modified  # noqa: E402
 from kvstore.distributed.group import StoreGroup  # noqa: E402
+from tests.bindings.torch.saving.test_sigterm import NEVER, save  # noqa: E402
 
 nn = torch.nn
 
@@ -139,6 +140,23 @@ def test_a_resumed_job_ends_with_the_teacher_of_the_undisturbed_one(make_job, tm
 
     assert make_job(2, 1, resume=resume).parallel(resumed) == wanted
     assert wanted[0] != wanted[1] and "state of" not in caplog.text
+
+
+@pytest.mark.parametrize("place", ["model", "apart"])
+@pytest.mark.parametrize(("late", "stopped", "began"), [(False, 8, 8), (True, 5, 4), (True, 8, 4), (True, 9, 8)])
+def test_so_does_one_that_was_stopped_by_sigterm(make_job, tmp_path, place, late, stopped, began):
+    """A round counts once its teacher has been updated."""
+    job = make_job(2, 1, checkpoint_dir=str(tmp_path), checkpoint_every=NEVER)
+    runs = job.parallel(lambda store: Run(store, place, late).train(stopped))
+    job.parallel(save)
+    wanted = job.parallel(lambda store: runs[store.rank].train(11).values())
+
+    def resumed(store):
+        run = Run(store, place, late)
+        assert run.local.steps == began
+        return run.train(11).values()
+
+    assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resumed) == wanted
 
 
 def test_a_checkpoint_of_the_round_that_equalizes_the_teachers(make_job, tmp_path):
