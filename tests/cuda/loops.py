@@ -4,6 +4,7 @@ import hashlib
 import os
 import sys
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -13,7 +14,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import LocalSteps, codec_hook
+from kvstore.compression.kernels import choose
+from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.bindings.torch.local_steps.sharded_replicas import whole
+from tests.cuda.sanitizer import Sanitizer
 
 FOLDER = Path(sys.argv[1])
 MACHINE = int(os.environ.get("MACHINE") or os.environ.get("DMLC_WORKER_ID") or os.environ["GROUP_RANK"])
@@ -45,7 +49,8 @@ class Loop:
         self._dtype = next(net.parameters()).dtype
 
     def loss(self, seed):
-        inputs = torch.randn(64, WIDTH, generator=torch.Generator().manual_seed(seed)).to(DEVICE, self._dtype)
+        inputs = torch.randn(64, WIDTH, generator=torch.Generator().manual_seed(seed), device="cpu")
+        inputs = inputs.to(DEVICE, self._dtype)
         with torch.autocast("cuda", torch.float16, enabled=self.scaler is not None):
             return nn.functional.mse_loss(self.net(inputs), inputs[:, :4].mean(1, keepdim=True))
 
@@ -160,40 +165,48 @@ def train_and_resume_with_local_steps(name, start, in_one_file=False, **settings
     loop.train_locally(local, 9)
     local.finish()
     assert_has_learned(name, loop, initial_loss)
-    local.close()
+    uninterrupted = loop.weights()
 
-    resumed, local = begin(7)
+    if not local.group_spans_replicas:  # else a new one would start new servers, which takes seconds
+        local.close()
+        loop, local = begin(7)
     if in_one_file:
-        local.load_checkpoint_dict(torch.load(FOLDER / f"{name}.pt", map_location=DEVICE), resumed.optimizer)
+        local.load_checkpoint_dict(torch.load(FOLDER / f"{name}.pt", map_location=DEVICE), loop.optimizer)
     else:
-        local.load_checkpoint(folder, resumed.optimizer)
+        local.load_checkpoint(folder, loop.optimizer)
     assert local.steps == 5
-    resumed.train_locally(local, 9)
+    loop.train_locally(local, 9)
     local.finish()
-    assert resumed.weights() == loop.weights()
+    assert loop.weights() == uninterrupted
     local.close()
 
 
-def assert_other_gpu_is_unused():
-    """A tensor on the wrong device, such as a thread's default one, costs that GPU a context of its own."""
+def begin():
+    """Have tensors encoded on their device, as they are by default, and return this process's sanitizer.
+
+    The tests' launchers choose NumPy's kernels, since numba's take seconds to load. The host keeps those.
+    """
+    choose.host_folder()
+    choose._chosen = lambda: "auto"
+    assert choose.encodes_on_device(torch.empty(0, device=DEVICE))
+    return Sanitizer()
+
+
+def assert_devices_were_used_well(sanitizer):
+    """There was no race, and no tensor on the machine's other GPU, such as a new thread's default device."""
+    assert not sanitizer.uncovered_threads()
+    races = sanitizer.take_races()
+    assert not races, f"{len(races)} races, the first in {races[0].thread}:\n{races[0].report}"
     assert torch.cuda.max_memory_allocated(DEVICE) > 0
     assert torch.cuda.max_memory_allocated(1 - DEVICE.index) == 0
 
 
 def run(namespace, sanitizer):
-    """Run the scenarios that the command line names. None may have a race."""
-    from tests.bindings.frameworks.scenarios import run_scenarios
+    """Run the scenarios that the command line names."""
 
-    def checked(scenario):
-        def check():
-            import time; t=time.process_time()
-            scenario()
-            print("CPU", scenario.__name__, time.process_time()-t, time.process_time(), file=open("/tmp/ways.cpu","a")) if RANK==0 else 0
-            races = sanitizer.take_races()
-            assert not races, f"{len(races)} races, the first in {races[0].thread}:\n{races[0].report}"
-            assert_other_gpu_is_unused()
+    def check(scenario):
+        scenario()
+        assert_devices_were_used_well(sanitizer)
 
-        return check
-
-    run_scenarios({name: checked(value) for name, value in namespace.items() if name.startswith("check_")})
+    run_scenarios({name: partial(check, value) for name, value in namespace.items() if name.startswith("check_")})
     dist.destroy_process_group()

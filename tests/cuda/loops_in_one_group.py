@@ -13,7 +13,6 @@ from kvstore.bindings.torch import DistributedOptimizer, average_shards, codec_h
 from tests.bindings.torch.local_steps.copying_optimizers import MasterSGD
 from tests.cuda import loops
 from tests.cuda.loops import DEVICE, FOLDER, RANK, Loop, new_model, on_side_stream, sharded, with_hook
-from tests.cuda.sanitizer import Sanitizer
 
 FUSED = partial(torch.optim.AdamW, lr=0.003, fused=True)
 
@@ -115,7 +114,7 @@ def check_hook_through_servers_on_a_side_stream():
             loops.assert_has_learned(f"servers in {dtype}", loop, initial_loss)
 
 
-sanitizer = Sanitizer()
+sanitizer = loops.begin()
 torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl", device_id=DEVICE)
 mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("machines", "devices"))

@@ -7,7 +7,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from tests.cuda import loops
 from tests.cuda.loops import DEVICE, Loop, new_model, on_side_stream, sharded, with_hook
-from tests.cuda.sanitizer import Sanitizer
 
 
 def check_hook_with_a_grad_scaler():
@@ -40,6 +39,6 @@ def check_local_steps_over_shards_in_bfloat16_with_a_delay_on_a_side_stream():
         loops.train_and_resume_with_local_steps("local steps over shards", start, delay=2)
 
 
-sanitizer = Sanitizer()
+sanitizer = loops.begin()
 dist.init_process_group("nccl")  # without `set_device`, which DDP does not need
 loops.run(globals(), sanitizer)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from functools import cache
 from types import SimpleNamespace
 from typing import NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch.cuda import _sanitizer
@@ -29,12 +30,14 @@ class Sanitizer:
 
     def __init__(self):
         self._races = []
+        self._covered = WeakSet([threading.current_thread()])
         self._lock = threading.RLock()  # PyTorch's handler expects a single thread
         self._checker = _sanitizer.EventHandler()
         _sanitizer.traceback = SimpleNamespace(StackSummary=_Stack, walk_stack=traceback.walk_stack)
         torch._C._activate_gpu_trace()
         for name in dir(torch.cuda._gpu_trace):
-            if name.startswith("register_callback_for_"):
+            # A stream becomes known at its first use. PyTorch creates over a hundred, and each slows every wait down.
+            if name.startswith("register_callback_for_") and not name.endswith("stream_creation"):
                 handle = getattr(self._checker, name.replace("register_callback_for", "_handle"))
                 getattr(torch.cuda._gpu_trace, name)(self._locked(handle))
         self._cover_new_threads()
@@ -44,6 +47,11 @@ class Sanitizer:
         """Return those since the last call."""
         races, self._races = self._races, []
         return races
+
+    def uncovered_threads(self):
+        """Python knows a thread that it has not started, such as autograd's, as a dummy."""
+        others = set(threading.enumerate()).difference(self._covered)
+        return [thread.name for thread in others if not thread.name.startswith("Dummy")]
 
     def check_launch(self, schema, read, written):
         stream = torch._C._cuda_getCurrentRawStream(torch.cuda.current_device())
@@ -71,6 +79,7 @@ class Sanitizer:
                     run()
 
             thread.run = run_covered
+            self._covered.add(thread)
             start(thread)
 
         threading.Thread.start = start_covered
