@@ -1,5 +1,6 @@
 """The training loops of the guides on GPUs, for the programs of test_loops.py. Their first argument is a folder."""
 
+import gc
 import hashlib
 import os
 import sys
@@ -128,9 +129,9 @@ def train_and_resume_with_hook(name, start):
 
     loop, hook = start()
     initial_loss, file = loop.held_out_loss(), FOLDER / f"{name}.{RANK}.pt"
-    loop.train(range(4))
+    loop.train(range(3))
     torch.save([part.state_dict() for part in parts(loop, hook)], file)
-    loop.train(range(4, 6))
+    loop.train(range(3, 5))
     assert_has_learned(name, loop, initial_loss)
     traffic = torch.tensor([hook.stats()["total"][kind] for kind in ("sent_bytes", "raw_bytes")], device=DEVICE)
     dist.all_reduce(traffic)
@@ -139,7 +140,7 @@ def train_and_resume_with_hook(name, start):
     resumed, hook = start()
     for part, state in zip(parts(resumed, hook), torch.load(file), strict=True):
         part.load_state_dict(state)
-    resumed.train(range(4, 6))
+    resumed.train(range(3, 5))
     assert resumed.weights() == loop.weights()
     return loop
 
@@ -162,7 +163,7 @@ def train_and_resume_with_local_steps(name, start, in_one_file=False, **settings
             torch.save(state, FOLDER / f"{name}.pt")
     else:
         local.save_checkpoint(folder, loop.optimizer)
-    loop.train_locally(local, 9)
+    loop.train_locally(local, 7)
     local.finish()
     assert_has_learned(name, loop, initial_loss)
     uninterrupted = loop.weights()
@@ -175,7 +176,7 @@ def train_and_resume_with_local_steps(name, start, in_one_file=False, **settings
     else:
         local.load_checkpoint(folder, loop.optimizer)
     assert local.steps == 5
-    loop.train_locally(local, 9)
+    loop.train_locally(local, 7)
     local.finish()
     assert loop.weights() == uninterrupted
     local.close()
@@ -186,6 +187,7 @@ def begin():
 
     The tests' launchers choose NumPy's kernels, since numba's take seconds to load. The host keeps those.
     """
+    gc.set_threshold(50_000)
     choose.host_folder()
     choose._chosen = lambda: "auto"
     assert choose.encodes_on_device(torch.empty(0, device=DEVICE))

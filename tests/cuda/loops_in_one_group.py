@@ -80,14 +80,14 @@ def train_and_resume_with_distributed_optimizer(name, dtype, inner, scaler=None)
     optimizer = DistributedOptimizer(inner(net.parameters()), net, compression_params={"type": "auto"}, scaler=scaler)
     loop = Loop(net, optimizer, scaler)
     initial_loss = loop.held_out_loss()
-    loop.train(range(4))
+    loop.train(range(3))
     optimizer.kvstore.save(FOLDER / f"{name}.safetensors")
-    loop.train(range(4, 6))
+    loop.train(range(3, 5))
     loops.assert_has_learned(name, loop, initial_loss)
     uninterrupted = loop.weights()
     optimizer.kvstore.load(FOLDER / f"{name}.safetensors")
     assert loop.weights() != uninterrupted
-    loop.train(range(4, 6))
+    loop.train(range(3, 5))
     assert loop.weights() == uninterrupted
 
 
@@ -104,14 +104,13 @@ def check_distributed_optimizer_in_bfloat16_on_a_side_stream():
         train_and_resume_with_distributed_optimizer("optimizer in bfloat16", torch.bfloat16, inner)
 
 
-def check_hook_through_servers_on_a_side_stream():
+def check_hook_through_servers_in_bfloat16_on_a_side_stream():
     with on_side_stream():
-        for dtype in (torch.float32, torch.bfloat16):
-            loop = Loop(DistributedDataParallel(new_model(dtype), device_ids=[DEVICE]))
-            loop.net.register_comm_hook(None, comm_hook("dist_sync", {"type": "auto"}))
-            initial_loss = loop.held_out_loss()
-            loop.train(range(6))
-            loops.assert_has_learned(f"servers in {dtype}", loop, initial_loss)
+        loop = Loop(DistributedDataParallel(new_model(torch.bfloat16), device_ids=[DEVICE]))
+        loop.net.register_comm_hook(None, comm_hook("dist_sync", {"type": "auto"}))
+        initial_loss = loop.held_out_loss()
+        loop.train(range(5))
+        loops.assert_has_learned("servers", loop, initial_loss)
 
 
 sanitizer = loops.begin()

@@ -7,7 +7,8 @@ memory that another stream reuses.
 import threading
 import traceback
 from collections import defaultdict
-from functools import cache
+from functools import cache, partial
+from itertools import islice
 from types import SimpleNamespace
 from typing import NamedTuple
 from weakref import WeakSet
@@ -33,6 +34,9 @@ class Sanitizer:
         self._covered = WeakSet([threading.current_thread()])
         self._lock = threading.RLock()  # PyTorch's handler expects a single thread
         self._checker = _sanitizer.EventHandler()
+        self._checker._handle_memory_allocation = partial(
+            self._checker.tensors_accessed.create_tensor, stack_trace=None
+        )
         _sanitizer.traceback = SimpleNamespace(StackSummary=_Stack, walk_stack=traceback.walk_stack)
         torch._C._activate_gpu_trace()
         for name in dir(torch.cuda._gpu_trace):
@@ -134,7 +138,7 @@ class _Stack(list):
 
     @classmethod
     def extract(cls, frames, **_):
-        return cls((frame.f_code.co_filename, line, frame.f_code.co_name, None) for frame, line in frames)
+        return cls((frame.f_code.co_filename, line, frame.f_code.co_name, None) for frame, line in islice(frames, 16))
 
     def format(self):
         return traceback.format_list(self)
