@@ -92,7 +92,7 @@ class Scaling:
         self._line_of_elements = Runs(first_lines, lengths, int(by_columns), device)
         self._counts = upload(counts, device, widest_float(device))
         self._piece_of_line = upload(np.repeat(np.arange(len(pieces)), self._lines), device, np.int64)
-        self._least_top = upload([255] * len(pieces), device, np.int32)
+        self._least_top = upload([255] * len(pieces), device, np.int64)
         self._zero = upload([0], device, widest_float(device))
         self._tables = _tables(device, has_float64(device))
 
@@ -100,8 +100,8 @@ class Scaling:
         """Return the float32 chunks, joined and divided by their lines' scales; each chunk's base; each line's code."""
         x, line, tables = joined(chunks), self._line_of_elements.index(), self._tables
         found = self._mean_squares(x, line) if has_float64(self._device) else self._roots(x, line)
-        index = torch.bucketize(found, tables.bounds, out_int32=True, right=True)
-        tops = self._least_top.scatter_reduce(0, self._piece_of_line, index, "amax")
+        index = torch.bucketize(found, tables.bounds, right=True)  # int64, or each lookup would convert it
+        tops = self._least_top.clone().scatter_reduce_(0, self._piece_of_line, index, "amax")
         top = tops.index_select(0, self._piece_of_line)
         bases, codes = tables.base_of_top.index_select(0, tops), tables.code_of_top_and_index[top, index]
         y = tables.inverse_of_top_and_index[top, index].index_select(0, line).mul_(x)
@@ -113,13 +113,13 @@ class Scaling:
 
     def multiply(self, values: Sequence[Tensor], codes: Sequence[Tensor]) -> Tensor:
         """Return `values`, joined and multiplied by their lines' scales. `codes`: each chunk's, with its base."""
-        numbers = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).int()
+        numbers = torch.cat([part[:1] for part in codes] + [part[1:] for part in codes]).long()
         base = numbers.index_select(0, self._piece_of_line)
         scales = self._tables.scale_of_base_and_code[base, numbers[len(codes) :]]
         return scales.index_select(0, self._line_of_elements.index()).mul_(joined(values))
 
     def _mean_squares(self, x: Tensor, line: Tensor) -> Tensor:
-        squares = x.double().square_()
+        squares = torch.addcmul(self._zero, x, x)  # in the zero's float64, where they are exact
         return self._zero.expand(self._counts.shape).index_add(0, line, squares).div_(self._counts)
 
     def _roots(self, x: Tensor, line: Tensor) -> Tensor:

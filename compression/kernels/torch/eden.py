@@ -61,17 +61,18 @@ class EdenKernels:
         del y
         return self._payloads(scales, self._pack(classes))
 
-    def decode(self, payloads: Sequence[Tensor], streams: Streams) -> Fragments:
-        """Return the float32 elements of payloads."""
+    def decode(self, payloads: Sequence[Tensor], streams: Streams, *, signed_zeros: bool = False) -> Fragments:
+        """Return the float32 elements of payloads. With `signed_zeros`, the caller has to turn -0.0 into 0.0."""
         scales, planes = self._read(payloads)
-        codes = (planes[:, 0, None] >> self._bit_numbers).bitwise_and_(1)
-        for plane in range(1, self._bits):
-            codes.add_((planes[:, plane, None] >> self._bit_numbers).bitwise_and_(1), alpha=1 << plane)
+        codes = self._unpack(planes)
         rows = self._values.index_select(0, codes.view(-1)).view(codes.shape)
         del codes
         if self._short_rows:
             rows[self._full_rows :].masked_fill_(self._unused_lanes, 0.0)
-        rows = self._transform(rows).mul_(self._signed(scales, streams)).add_(0.0)  # adding 0 turns -0.0 into 0.0
+        rows = self._transform(rows)
+        rows.mul_(self._signed(scales, streams))
+        if not signed_zeros:
+            rows.add_(0.0)  # turns -0.0 into 0.0
         full = rows[: self._full_rows].view(-1).split([count * self._width for count in self._full])
         if not self._short_rows:
             return [[part] for part in full]
@@ -95,7 +96,7 @@ class EdenKernels:
         self._level_steps = upload(np.diff(levels.astype(np.float64), prepend=0) / copies[:, None], device, wide)
         self._squares = upload(np.square(levels[index], dtype=np.float64), device, wide)
         self._width_per_copy = upload(widths / copies, device, wide)
-        self._bit_numbers = upload(np.arange(32)[:, None], device, np.int32)
+        self._bit_numbers = upload(np.arange(8)[:, None], device, np.uint8)
         self._to_sign_bit = upload(31 - np.arange(32)[:, None], device, np.int32)
         self._plus_minus = upload([[1], [-1]], device, np.float32)
         self._zero = upload([0], device, np.float32)
@@ -184,19 +185,33 @@ class EdenKernels:
         while sums.shape[1] > 1:
             sums = torch.add(*sums.chunk(2, dim=1))
         products = (sums[:, 0] * self._level_steps).sum(dim=1)
+        scales = y.new_empty(self._rows)  # as `out`, it rounds the last result to float32
         if self._scaled:
             squares = self._squares.index_select(0, classes).view(self._rows, -1).sum(dim=1)
-            found = products / factors / (self._width_per_copy * squares)
-        else:
-            found = norms * factors / products.clamp_(min=_TINY) * norms  # a block of zeros gets the scale 0
-        return found.float().clamp_(max=largest_scale(self._bits, self._block))
+            torch.div(products / factors, self._width_per_copy * squares, out=scales)
+        else:  # a block of zeros gets the scale 0
+            torch.mul(norms * factors / products.clamp_(min=_TINY), norms, out=scales)
+        return scales.clamp_(max=largest_scale(self._bits, self._block))
 
     def _pack(self, classes: Tensor) -> Tensor:
         """Return the planes, of shape (rows, bits * lanes). One int32 collects a byte of each of up to four planes."""
         spread = self._byte_per_plane.index_select(0, classes).view(self._rows, 4, 8, self._lanes)
-        packed = spread.bitwise_left_shift_(self._bit_numbers[:8]).sum(dim=2, dtype=torch.int32)
+        packed = spread.bitwise_left_shift_(self._bit_numbers).sum(dim=2, dtype=torch.int32)
         planes = as_bytes(packed).view(self._rows, 4, self._lanes, 4)[..., : self._bits].permute(0, 3, 2, 1)
         return planes.contiguous().view(self._rows, -1).view(torch.int32)
+
+    def _unpack(self, planes: Tensor) -> Tensor:
+        """Return the codes as int32, in the shape of the rows. Bit k of a word is bit k % 8 of its byte k // 8."""
+        by_byte = as_bytes(planes).view(self._rows, self._bits, 1, self._lanes, 4).permute(1, 0, 4, 2, 3)
+        bits = by_byte.new_empty((self._bits, self._rows, 4, 8, self._lanes))
+        torch.bitwise_right_shift(by_byte, self._bit_numbers, out=bits).bitwise_and_(1)
+        lowest, *higher = bits.view(self._bits, self._rows, 32, self._lanes).unbind()
+        if not higher:
+            return lowest.int()
+        codes = torch.add(lowest, higher[0], alpha=2, out=torch.empty_like(lowest, dtype=torch.int32))
+        for plane in range(2, self._bits):
+            codes.add_(higher[plane - 1], alpha=1 << plane)
+        return codes
 
     def _byte_counts(self) -> list[tuple[int, int, int, int]]:
         """Return the parts of each payload: scales of full blocks, of the short one, planes of full ones, of it."""
