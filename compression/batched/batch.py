@@ -25,12 +25,14 @@ from torch import Tensor
 from kvstore.compression.batched.coders import Coder, make_coder
 from kvstore.compression.batched.slots import slot_params, slot_size, supports
 from kvstore.compression.codec import BLOCK, Context, Params
-from kvstore.compression.kernels.torch.tensors import Fragments, flattened, joined
+from kvstore.compression.kernels.torch.tensors import Fragments, flattened, joined, upload
 from kvstore.compression.registry import feedback_enabled, label, make_codec
 from kvstore.errors import ArrayError, NotSupportedError
 
 SLAB = 2**23
 """The most elements that are processed at once, unless one chunk has more. This bounds the scratch memory."""
+_SLABS_OF_TERMS = 2
+"""Decoding takes half the scratch memory of encoding, so the terms of a sum are decoded in slabs of twice the size."""
 
 
 class Encoded(NamedTuple):
@@ -63,7 +65,7 @@ class Batch:
     """The plan for one layout of chunks, whose elements follow each other in a flat tensor, as their slots do in bytes.
 
     Make one per layout and keep it. Calls run on the current stream. They neither wait for the device nor read from it,
-    except that `balanced` reads its row codes, once per slab.
+    except that `balanced` reads its row codes, once per slab, unless it decodes bytes that are given in host memory.
 
     Attributes:
         params: what each chunk is encoded with; see `slot_params`.
@@ -71,8 +73,8 @@ class Batch:
         feedback: whether some chunk's codec keeps a residual.
     """
 
-    def __init__(self, chunks: Sequence[tuple[Params, Context]], device: Any) -> None:
-        """Of the contexts, only `n`, `offset`, `shape` and `dtype` matter here.
+    def __init__(self, chunks: Sequence[tuple[Params, Context]], device: Any, slab: int | None = None) -> None:
+        """Of the contexts, only `n`, `offset`, `shape` and `dtype` matter here. `slab` takes the place of `SLAB`.
 
         Raises:
             NotSupportedError: parameters or a dtype for which `slots.supports` is False.
@@ -87,7 +89,7 @@ class Batch:
         self.sizes = [slot_size(params, ctx) for params, ctx in zip(self.params, self._layout, strict=True)]
         self.nbytes = sum(self.sizes)
         self.n = sum(ctx.n for ctx in self._layout)
-        self._slabs = list(self._cut())
+        self._slabs = list(self._cut(slab or SLAB))
         self.feedback = any(group.feedback for slab in self._slabs for group in slab.groups)
         self._repeated: dict[int, Batch] = {1: self}
 
@@ -117,19 +119,18 @@ class Batch:
         """Write the decoded slots into `out`, which has `n` elements. The bytes are not validated.
 
         Args:
+            data: on the device, or in host memory.
             contexts: of each chunk, as its sender had them.
             sizes: of the slots, as `encode` returned them. Only `balanced` needs them.
         """
-        sizes = self.sizes if sizes is None else sizes
-        self._check("the encoded tensor", data, sum(sizes), contexts)
         self._check("the tensor to decode into", out, self.n, contexts)
-        slots = data.split(list(sizes)) if sizes else []
-        for slab in self._slabs:
-            values, target = _decode(slab, slots[slab.chunks], contexts[slab.chunks]), out.detach()[slab.elements]
+        for slab, values in self._decode_slabs(data, contexts, self.sizes if sizes is None else sizes):
+            target = out.detach()[slab.elements]
             if target.dtype == torch.float32:
                 torch.cat(values, out=target)
             else:
                 target.copy_(joined(values))
+            del values  # before the next slab is decoded
 
     def decode_sum(
         self, data: Tensor, senders: Sequence[Sequence[Context]], out: Tensor, sizes: Sequence[int] | None = None
@@ -141,15 +142,47 @@ class Batch:
             senders: the contexts of each sender.
         """
         self._check("the tensor to decode into", out, self.n, self._layout)
+        chunks = len(self._layout)
+        sizes = self.sizes * len(senders) if sizes is None else sizes
+        self._check("the encoded tensor", data, sum(sizes), self._layout)
+        if not self.n:
+            return
+        total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
+        at_once, start = max(_SLABS_OF_TERMS * SLAB // self.n, 1), 0
+        for first in range(0, len(senders), at_once):
+            own_sizes = sizes[first * chunks : (first + at_once) * chunks]
+            end = start + sum(own_sizes)
+            terms = self._terms(data[start:end], senders[first : first + at_once], own_sizes)
+            if first == 0:
+                torch.add(terms.pop(0), 0.0, out=total)  # a sum begins at 0.0, and so is never -0.0
+            while terms:
+                total.add_(terms.pop(0))
+            start = end
+        if out.dtype != torch.float32:
+            out.detach().copy_(total)
+
+    def _terms(self, data: Tensor, senders: Sequence[Sequence[Context]], sizes: Sequence[int]) -> list[Tensor]:
+        """Return each sender's elements. They are decoded together, by a batch that repeats this one."""
         count = len(senders)
         if count not in self._repeated:
-            self._repeated[count] = Batch(list(zip(self.params, self._layout, strict=True)) * count, self.device)
-        terms = torch.empty((count, self.n), dtype=torch.float32, device=self.device)
-        self._repeated[count].decode(data, [ctx for contexts in senders for ctx in contexts], terms.view(-1), sizes)
-        total = terms[0].add_(0.0)  # a sum begins at 0.0, and so is never -0.0
-        for term in terms[1:].unbind():
-            total.add_(term)
-        out.detach().copy_(total)
+            chunks = list(zip(self.params, self._layout, strict=True)) * count
+            self._repeated[count] = Batch(chunks, self.device, _SLABS_OF_TERMS * SLAB)
+        contexts = [ctx for own in senders for ctx in own]
+        slabs = self._repeated[count]._decode_slabs(data, contexts, sizes)
+        return list(joined([part for _, values in slabs for part in values]).split(self.n))
+
+    def _decode_slabs(
+        self, data: Tensor, contexts: Sequence[Context], sizes: Sequence[int]
+    ) -> Iterator[tuple[_Slab, list[Tensor]]]:
+        """Yield each slab with the fragments of its elements."""
+        self._check("the encoded tensor", data, sum(sizes), contexts)
+        if not self._slabs:
+            return
+        slots = readable = data.split(list(sizes))
+        if data.device.type != self.device.type:
+            slots = upload(data.numpy(), self.device).split(list(sizes))
+        for slab in self._slabs:
+            yield slab, _decode(slab, slots[slab.chunks], contexts[slab.chunks], readable[slab.chunks])
 
     def _check(self, what: str, tensor: Tensor, n: int, contexts: Sequence[Context]) -> None:
         if tensor.shape != (n,) or not tensor.is_contiguous():
@@ -157,12 +190,12 @@ class Batch:
         if len(contexts) != len(self._layout):
             raise ArrayError(f"got {len(contexts)} contexts for {len(self._layout)} chunks")
 
-    def _cut(self) -> Iterator[_Slab]:
+    def _cut(self, most: int) -> Iterator[_Slab]:
         """Yield the slabs. A chunk counts with the padding that its last block may need."""
         first = start = load = 0
         for number, (params, ctx) in enumerate(zip(self.params, self._layout, strict=True)):
             padded = ctx.n + -ctx.n % getattr(params, "block", BLOCK)
-            if load and load + padded > SLAB:
+            if load and load + padded > most:
                 yield (slab := self._slab(slice(first, number), start))
                 first, start, load = number, slab.elements.stop, 0
             load += padded
@@ -208,10 +241,15 @@ def _encode(slab: _Slab, values: Tensor, contexts: Sequence[Context], residual: 
     return Encoded(torch.cat(flattened(slots)), [sum(map(len, slot)) for slot in slots])
 
 
-def _decode(slab: _Slab, slots: Sequence[Tensor], contexts: Sequence[Context]) -> list[Tensor]:
+def _decode(
+    slab: _Slab, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]
+) -> list[Tensor]:
     values: Fragments = [[] for _ in slots]
     for group in slab.groups:
-        decoded = group.coder.decode([slots[i] for i in group.members], [contexts[i] for i in group.members])
+        members = group.members
+        decoded = group.coder.decode(
+            [slots[i] for i in members], [contexts[i] for i in members], [readable[i] for i in members]
+        )
         _place(decoded, group, values)
     return flattened(values)
 

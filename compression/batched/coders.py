@@ -32,7 +32,7 @@ _ASSUMPTIONS: ContextVar[list[tuple[BalancedCoder, Tensor]] | None] = ContextVar
 def assuming_live_rows(enabled: bool = True) -> Iterator[list[tuple[BalancedCoder, Tensor]]]:
     """Let `BalancedCoder` assume that no row is all zeros, which saves it a wait for the device.
 
-    The list collects each coder that did, with a tensor of one element. If that is 0, the result is invalid.
+    The list collects each coder that did, with its row codes. If one of those is 0, the result is invalid.
     """
     assumptions: list[tuple[BalancedCoder, Tensor]] = []
     token = _ASSUMPTIONS.set(assumptions if enabled else None)
@@ -53,14 +53,14 @@ class Coder(ABC):
         """Return the slots of the chunks."""
 
     @abstractmethod
-    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
-        """Return the elements that the slots stand for."""
+    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
+        """Return the elements that the slots stand for. `readable` is the host's copy of them, or else they again."""
 
     def encode_feedback(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> tuple[Fragments, Fragments]:
         """Return the slots of the chunks, and what they leave unsent."""
         slots = self.encode(chunks, contexts)
         whole = joined(flattened(slots)).split([sum(len(part) for part in slot) for slot in slots])
-        unsent = joined(chunks) - joined(flattened(self.decode(whole, contexts)))
+        unsent = joined(chunks) - joined(flattened(self.decode(whole, contexts, whole)))
         return [[slot] for slot in whole], self._chunks(unsent)
 
     def _chunks(self, values: Tensor) -> Fragments:
@@ -81,7 +81,7 @@ class NoneCoder(Coder):
             chunks = saturated.to(self._dtype).split(self.sizes)
         return [[as_bytes(chunk)] for chunk in chunks]
 
-    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
         return self._chunks(torch.cat(list(slots)).view(self._dtype).float())  # the copy aligns them
 
 
@@ -93,7 +93,7 @@ class EdenCoder(Coder):
     def encode(self, chunks: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
         return self._kernels.encode(chunks, _streams(contexts))
 
-    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
         return self._kernels.decode(slots, _streams(contexts))
 
 
@@ -116,7 +116,7 @@ class TwoBitCoder(Coder):
         trailers = as_bytes(thresholds).split(THRESHOLD_BYTES)
         return [[*payload, trailer] for payload, trailer in zip(payloads, trailers, strict=True)], unsent
 
-    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
         thresholds = torch.cat([slot[-THRESHOLD_BYTES:] for slot in slots]).view(torch.float32)
         return self._kernels.decode([slot[:-THRESHOLD_BYTES] for slot in slots], thresholds)
 
@@ -128,6 +128,7 @@ class _LiveRows:
         sizes: the number of each chunk's elements in those rows.
         sent: the chunks that have some. `eden` encodes them.
         tall: the chunks that have enough of them for column scales. `columns` scales them.
+        are_all_tall: whether `tall` has all chunks in `sent`, so that their elements need no splitting and joining.
         places: of these elements among all; None if no row is left out.
     """
 
@@ -141,6 +142,7 @@ class _LiveRows:
         ]
         self.sent = [i for i, n in enumerate(self.sizes) if n]
         self.tall = [i for i, piece in enumerate(left) if piece.rows >= least_live(pieces[i].rows, piece.columns)]
+        self.are_all_tall = self.tall == self.sent
         self.places = None
         if self.sent:
             sizes = [self.sizes[i] for i in self.sent]
@@ -156,7 +158,7 @@ class _LiveRows:
 
 
 class BalancedCoder(Coder):
-    """The row codes decide the layout of everything after them, so each call reads them to the host."""
+    """The row codes decide the layout of everything after them, so each call needs them on the host."""
 
     def __init__(self, codec: Balanced, layout: Sequence[Context], device: torch.device) -> None:
         super().__init__(layout)
@@ -175,7 +177,7 @@ class BalancedCoder(Coder):
             y = y.index_select(0, live.places.index())
         parts = dict(enumerate(y[: sum(live.sizes)].split(live.sizes)))
         if live.tall:
-            y, bases, codes = live.columns.divide([parts[i] for i in live.tall])
+            y, bases, codes = live.columns.divide([y] if live.are_all_tall else [parts[i] for i in live.tall])
             parts |= live.split_tall(y)
             for i, fragments in zip(live.tall, live.columns.fragments(bases, codes), strict=True):
                 slots[i] += fragments
@@ -187,29 +189,39 @@ class BalancedCoder(Coder):
                 slots[i] += fragments
         return slots
 
-    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context]) -> Fragments:
+    def decode(self, slots: Sequence[Tensor], contexts: Sequence[Context], readable: Sequence[Tensor]) -> Fragments:
         row_codes = [slot[: 1 + piece.rows] for slot, piece in zip(slots, self._pieces, strict=True)]
-        live = self._live_rows(joined([codes[1:] for codes in row_codes]))
+        readable_codes = [slot[1 : 1 + piece.rows] for slot, piece in zip(readable, self._pieces, strict=True)]
+        live = self._live_rows(joined(readable_codes))
         if not live.sent:
             return self._chunks(slots[0].new_zeros(sum(self.sizes), dtype=torch.float32))
-        ends = [len(codes) for codes in row_codes]
+        values = self._decode_live_rows(slots, contexts, live)
+        if live.places is not None:
+            places = live.places.index().long()
+            values = values.new_zeros(sum(self.sizes)).index_put_((places,), values)
+            del places
+        return self._chunks(self._rows.multiply([values], row_codes).clamp_(-FLOAT32_MAX, FLOAT32_MAX).add_(0.0))
+
+    def _decode_live_rows(self, slots: Sequence[Tensor], contexts: Sequence[Context], live: _LiveRows) -> Tensor:
+        """Return their elements in order, still divided by the rows' scales."""
+        starts = [1 + piece.rows for piece in self._pieces]
+        ends = list(starts)  # of the column codes
         for i in live.tall:
             ends[i] += 1 + self._pieces[i].columns
         payloads = [slots[i][ends[i] + -ends[i] % 4 :] for i in live.sent]
-        decoded = live.eden.decode(payloads, _streams([contexts[i] for i in live.sent]))
+        decoded = live.eden.decode(payloads, _streams([contexts[i] for i in live.sent]), signed_zeros=True)
         parts = dict(zip(live.sent, decoded, strict=True))
         if live.tall:
-            column_codes = [slots[i][len(row_codes[i]) : ends[i]] for i in live.tall]
+            column_codes = [slots[i][starts[i] : ends[i]] for i in live.tall]
             y = live.columns.multiply(flattened([parts[i] for i in live.tall]), column_codes)
+            if live.are_all_tall:
+                return y
             parts |= {i: [part] for i, part in live.split_tall(y).items()}
-        values = flattened(list(parts.values()))
-        if live.places is not None:
-            values = [values[0].new_zeros(sum(self.sizes)).index_put_((live.places.index(),), joined(values))]
-        return self._chunks(self._rows.multiply(values, row_codes).clamp_(-FLOAT32_MAX, FLOAT32_MAX).add_(0.0))
+        return joined(flattened(list(parts.values())))
 
     def _live_rows(self, codes: Tensor) -> _LiveRows:
         if (assumptions := _ASSUMPTIONS.get()) is not None and not self.expects_zero_rows:
-            assumptions.append((self, (codes > 0).all().float().view(1)))
+            assumptions.append((self, codes))
             return self._all_rows
         live = codes.cpu().numpy() > 0
         return self._all_rows if live.all() else _LiveRows(self._codec, self._pieces, live, self._device)

@@ -128,7 +128,8 @@ class _EncodedRun:
         self._unsent = [part if gradient.feedback else None for gradient, part in zip(run, unsent, strict=True)]
         samples = [_samples(g, x, left) for g, x, left in zip(run, self._values, self._unsent, strict=True)]
         peaks = [torch.linalg.vector_norm(x, math.inf).view(1) for x in (flat, residual) if x is not None]
-        numbers = [*(all_live for _, all_live in self._assumptions), *peaks, *chain.from_iterable(samples)]
+        least_codes = [codes.min().float().view(1) for _, codes in self._assumptions]
+        numbers = [*least_codes, *peaks, *chain.from_iterable(samples)]
         self._lengths, self._peaks = [len(part) for part in numbers], len(peaks)
         self._samples = [len(pair) for pair in samples]
         self.packed = torch.cat([as_bytes(torch.cat(numbers).float()), data])

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.machine import Machine
@@ -28,6 +28,13 @@ from torch import Tensor
 Pieces: TypeAlias = Sequence[Piece]
 
 _MOST_BYTES_PER_ELEMENT, _MOST_HEADER_BYTES = 8, 4096
+
+
+class Received(NamedTuple):
+    """A rail's pieces of a segment, and the last message for them from each rank of that rail."""
+
+    pieces: Pieces
+    messages: Sequence[Tensor]
 
 
 class Coder(Protocol):
@@ -42,10 +49,10 @@ class Coder(Protocol):
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         """Average the messages of all ranks for the pieces that this rank owns, and encode the mean."""
 
-    def write(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> None:
+    def write(self, rails: Sequence[Received]) -> None:
         """Decode what `encode_mean` returned on each rank into the flat tensor."""
 
-    def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
+    def write_mean(self, rails: Sequence[Received]) -> None:
         """Average the messages of all ranks into the flat tensor."""
 
     def finish(self) -> int | None:
@@ -64,12 +71,13 @@ def all_reduce(
     def write_gathered() -> None:
         while gathering and gathering[0][1].done():
             pieces, arrival = gathering.popleft()
-            for rail, messages in enumerate(arrival.result()):
-                _write(_of_rail(pieces, rail), coder, messages)
+            rails = enumerate(arrival.result())
+            _write([Received(_of_rail(pieces, rail), messages) for rail, messages in rails], coder)
 
     def average(pieces: Pieces) -> Steps[None]:
         if machine is None:
-            _write(pieces, coder, (yield from _exchange(pieces, coder, channel)))
+            messages = yield from _exchange(pieces, coder, channel)
+            _write([Received(pieces, messages)], coder)
             return
         tag = machine.tag()
         messages = yield from _exchange(_of_rail(pieces, machine.local_rank), coder, channel)
@@ -112,19 +120,21 @@ def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Step
     return (yield from (_gather if pieces[0].owner == EVERY_RANK else _two_stages)(pieces, coder, channel))
 
 
-def _write(pieces: Pieces, coder: Coder, messages: Sequence[Tensor]) -> None:
-    if not pieces:
+def _write(rails: Sequence[Received], coder: Coder) -> None:
+    """Decode the rails of a segment in one call: on a device, a call's launches do not depend on its size."""
+    rails = [rail for rail in rails if rail.pieces]
+    if not rails:
         return
-    if pieces[0].owner == EVERY_RANK:
-        coder.write_mean(pieces, messages)
+    if rails[0].pieces[0].owner == EVERY_RANK:
+        coder.write_mean(rails)
     else:
-        coder.write(_by_owner(pieces, len(messages)), messages)
+        coder.write(rails)
 
 
 def _two_stages(pieces: Pieces, coder: Coder, channel: BaseChannel) -> Steps[list[Tensor]]:
     rank, ranks = channel.rank, channel.size
     first, second, most = channel.tag(), channel.tag(), _most_bytes(pieces)
-    groups = _by_owner(pieces, ranks)
+    groups = by_owner(pieces, ranks)
     messages = coder.encode(groups)
     sizes = [message.numel() for message in messages] if coder.has_fixed_size(pieces) else None
     messages = yield from channel.exchange(first, messages, sizes and [sizes[rank]] * ranks, most)
@@ -143,7 +153,8 @@ def _of_rail(pieces: Pieces, rail: int) -> Pieces:
     return [piece for piece in pieces if piece.rail == rail]
 
 
-def _by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
+def by_owner(pieces: Pieces, ranks: int) -> list[Pieces]:
+    """Return the pieces that each rank owns."""
     return [[piece for piece in pieces if piece.owner == owner] for owner in range(ranks)]
 
 

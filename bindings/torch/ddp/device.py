@@ -7,14 +7,17 @@ A message is the pieces' slots (see `compression.batched.slots`), then the size 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain, pairwise
 
 import torch
-from kvstore.bindings.torch.ddp.all_reduce import Pieces
+from kvstore.bindings.torch.ddp.all_reduce import Pieces, Received, by_owner
 from kvstore.bindings.torch.ddp.plan import Piece
 from kvstore.bindings.torch.ddp.state import Memory, mean_key
-from kvstore.compression.batched.batch import Batch, all_finite
+from kvstore.compression.batched import batch as batching
+from kvstore.compression.batched.batch import Batch, Encoded, all_finite
+from kvstore.compression.batched.coders import assuming_live_rows
+from kvstore.compression.batched.transfers import to_host
 from torch import Tensor
 
 _NUMBER_BYTES = 4
@@ -47,30 +50,29 @@ class DeviceCoder:
         self._batches = batches
         self._rank = rank
         self._world_size = world_size
-        self._mark = 0 if all_finite(flat) else rank + 1
+        self._mark = 0
 
     def has_fixed_size(self, pieces: Pieces) -> bool:
         return all(piece.params.type != "balanced" for piece in pieces)
 
     def encode(self, groups: Sequence[Pieces]) -> list[Tensor]:
-        values = torch.cat(self._views([*chain(*groups)])).nan_to_num_(0, 0, 0)
-        return self._encode(groups, values, self._rank)
+        return self._encode(groups, torch.cat(self._views([*chain(*groups)])), self._rank)
 
     def encode_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
         if not pieces:
             self._unpack([pieces] * len(messages), messages)
             return _numbers([self._mark])
-        return self._encode([pieces], self._mean(pieces, messages), self._world_size)[0]
+        return self._encode([pieces], self._mean([Received(pieces, messages)]), self._world_size)[0]
 
-    def write(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> None:
-        pieces, (data, sizes) = [*chain(*groups)], self._unpack(groups, messages)
-        batch = self._batches.get(pieces, self._flat.device)
-        values = self._flat.new_empty(batch.n, dtype=torch.float32)
-        batch.decode(data, [piece.context(self._world_size) for piece in pieces], values, sizes)
-        self._write(pieces, self._converted(values))
+    def write(self, rails: Sequence[Received]) -> None:
+        for together in _slabs(rails):
+            groups = [owned for rail in together for owned in by_owner(rail.pieces, len(rail.messages))]
+            messages = [message for rail in together for message in rail.messages]
+            self._write([*chain(*groups)], self._decode(groups, messages))
 
-    def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
-        self._write(pieces, self._mean(pieces, messages))
+    def write_mean(self, rails: Sequence[Received]) -> None:
+        for together in _slabs(rails):
+            self._write([piece for rail in together for piece in rail.pieces], self._mean(together))
 
     def finish(self) -> int | None:
         if not self._mark:
@@ -84,27 +86,51 @@ class DeviceCoder:
     def _encode(self, groups: Sequence[Pieces], values: Tensor, rank: int) -> list[Tensor]:
         """Encode this rank's gradients, or the mean, which counts as coming from one rank more."""
         pieces = [*chain(*groups)]
-        batch = self._batches.get(pieces, values.device)
-        keys = [piece.key if rank == self._rank else mean_key(piece) for piece in pieces]
-        residual = self._residual(pieces, keys) if batch.feedback else None
-        data, sizes = batch.encode(values, [piece.context(rank) for piece in pieces], residual)
+        data, sizes = self._encode_to_host(pieces, values, rank)
         bounds = list(pairwise([0, *accumulate(map(len, groups))]))
-        slots = data.cpu().split([sum(sizes[first:end]) for first, end in bounds])
+        slots = data.split([sum(sizes[first:end]) for first, end in bounds])
         return [
             torch.cat([own, _numbers([*([] if self.has_fixed_size(group) else sizes[first:end]), self._mark])])
             for group, own, (first, end) in zip(groups, slots, bounds, strict=True)
         ]
 
+    def _encode_to_host(self, pieces: Pieces, values: Tensor, rank: int) -> Encoded:
+        """Return the slots in host memory, mostly after a single wait for the device.
+
+        It assumes that the values are finite and that no row is all zeros. What decides that comes to the host with
+        the slots, and if either was wrong, it encodes again.
+        """
+        batch = self._batches.get(pieces, values.device)
+        contexts = [piece.context(rank) for piece in pieces]
+        keys = [piece.key if rank == self._rank else mean_key(piece) for piece in pieces]
+        residual = self._residual(pieces, keys) if batch.feedback else None
+        with assuming_live_rows() as assumptions:
+            data, sizes = batch.encode(values, contexts, residual)
+        is_finite, data, *row_codes = to_host([all_finite(values), data, *(codes for _, codes in assumptions)])
+        mistaken = [coder for (coder, _), codes in zip(assumptions, row_codes, strict=True) if not codes.all()]
+
+        if is_finite:
+            for coder in mistaken:
+                coder.expects_zero_rows = True
+        elif rank == self._rank:
+            self._mark = max(self._mark, rank + 1)
+            values.nan_to_num_(0, 0, 0)  # the residual has to stay finite
+        if mistaken or not is_finite:
+            residual = self._residual(pieces, keys) if batch.feedback else None
+            data, sizes = batch.encode(values, contexts, residual)
+            (data,) = to_host([data])
+        if residual is not None:
+            self._memory.residuals.update(zip(keys, residual.split([piece.n for piece in pieces]), strict=True))
+        return Encoded(data, sizes)
+
     def _residual(self, pieces: Pieces, keys: Sequence[str]) -> Tensor:
-        """Return the pieces' residuals in one new tensor, of which the memory keeps views."""
+        """Return a copy of the pieces' residuals, in one tensor."""
         zeros = self._flat.new_zeros(max(piece.n for piece in pieces), dtype=torch.float32)
         kept = [self._memory.residual(key, zeros.device) for key in keys]
-        residual = torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, kept, strict=True)])
-        self._memory.residuals.update(zip(keys, residual.split([piece.n for piece in pieces]), strict=True))
-        return residual
+        return torch.cat([zeros[: p.n] if part is None else part for p, part in zip(pieces, kept, strict=True)])
 
     def _unpack(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> tuple[Tensor, list[int] | None]:
-        """Return the slots of all messages on the device, and their sizes if they vary. Take over the largest mark."""
+        """Return the slots of all messages, joined, and their sizes if they vary. Take over the largest mark."""
         counts = [0 if self.has_fixed_size(group) else len(group) for group in groups]
         parts = [
             message.split([len(message) - _NUMBER_BYTES * (count + 1), _NUMBER_BYTES * count, _NUMBER_BYTES])
@@ -112,7 +138,7 @@ class DeviceCoder:
         ]
         slots, listed, marks = zip(*parts, strict=True)
         self._mark = max(self._mark, *torch.cat(marks).view(torch.int32).tolist())
-        data = torch.cat(slots).to(self._flat.device)
+        data = torch.cat(slots)
         if not any(counts):
             return data, None
         numbers = iter(torch.cat(listed).view(torch.int32).tolist())
@@ -123,13 +149,24 @@ class DeviceCoder:
         ]
         return data, sizes
 
-    def _mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> Tensor:
-        data, sizes = self._unpack([pieces] * len(messages), messages)
+    def _decode(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> Tensor:
+        """Return the means that the owners of the groups have encoded."""
+        pieces, (data, sizes) = [*chain(*groups)], self._unpack(groups, messages)
+        batch = self._batches.get(pieces, self._flat.device)
+        values = self._flat.new_empty(batch.n, dtype=torch.float32)
+        batch.decode(data, [piece.context(self._world_size) for piece in pieces], values, sizes)
+        return self._converted(values)
+
+    def _mean(self, rails: Sequence[Received]) -> Tensor:
+        """Return the mean of the rails' pieces, one rail after another."""
+        pieces, ranks = [piece for rail in rails for piece in rail.pieces], len(rails[0].messages)
+        messages = [rail.messages[rank] for rank in range(ranks) for rail in rails]
+        data, sizes = self._unpack([rail.pieces for rail in rails] * ranks, messages)
         batch = self._batches.get(pieces, self._flat.device)
         total = self._flat.new_empty(batch.n, dtype=torch.float32)
-        senders = [[piece.context(rank) for piece in pieces] for rank in range(len(messages))]
+        senders = [[piece.context(rank) for piece in pieces] for rank in range(ranks)]
         batch.decode_sum(data, senders, total, sizes)
-        return self._converted(total.div_(len(messages)))
+        return self._converted(total.div_(ranks))
 
     def _converted(self, values: Tensor) -> Tensor:
         """Return the values in the gradients' dtype. The noise of a codec must not make a float16 infinite."""
@@ -147,6 +184,20 @@ class DeviceCoder:
                 end += len(run[-1])
             if run:
                 torch.cat(run, out=self._flat[start:end])
+
+
+def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
+    """Yield the rails that are decoded together. A segment may have a slab for each rail, so this bounds the memory."""
+    together: list[Received] = []
+    load = 0
+    for rail in rails:
+        n = sum(piece.n for piece in rail.pieces)
+        if together and load + n > batching.SLAB:
+            yield together
+            together, load = [], 0
+        together.append(rail)
+        load += n
+    yield together
 
 
 def _numbers(numbers: Sequence[int]) -> Tensor:

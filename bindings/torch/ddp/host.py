@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.ddp.all_reduce import Pieces
+from kvstore.bindings.torch.ddp.all_reduce import Pieces, Received, by_owner
 from kvstore.bindings.torch.ddp.plan import Piece
 from kvstore.bindings.torch.ddp.state import Memory, mean_key
 from kvstore.compression.codec import Array, Codec, Opened, Params, Payload
@@ -80,16 +80,16 @@ class HostCoder:
         label.nonfinite = label.nonfinite if nonfinite < 0 else nonfinite
         return label, data
 
-    def write(self, groups: Sequence[Pieces], messages: Sequence[Tensor]) -> None:
-        tasks = [
-            partial(self._write, piece, [part], self._world_size)
-            for rank, (pieces, message) in enumerate(zip(groups, messages, strict=True))
-            for piece, part in zip(pieces, _unpack(message, len(pieces), rank), strict=True)
-        ]
+    def write(self, rails: Sequence[Received]) -> None:
+        tasks = []
+        for pieces, messages in rails:
+            for rank, owned in enumerate(by_owner(pieces, len(messages))):
+                for piece, part in zip(owned, _unpack(messages[rank], len(owned), rank), strict=True):
+                    tasks.append(partial(self._write, piece, [part], self._world_size))
         in_parallel(tasks)
 
-    def write_mean(self, pieces: Pieces, messages: Sequence[Tensor]) -> None:
-        in_parallel([partial(self._write, piece, received, 0) for piece, received in _by_piece(pieces, messages)])
+    def write_mean(self, rails: Sequence[Received]) -> None:
+        in_parallel([partial(self._write, piece, parts, 0) for rail in rails for piece, parts in _by_piece(*rail)])
 
     def finish(self) -> int | None:
         return min(self._nonfinite, default=None)

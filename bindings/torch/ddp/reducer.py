@@ -217,8 +217,10 @@ class Reducer:
         try:
             if self._failure is not None:
                 raise self._failure.fresh()
-            with self._on_stream(job.device, job.ready):
+            with self._on_stream(job.device, job.ready) as stream:
                 arrival, result = _run_until_waiting(job.steps)
+                if arrival is None and stream is not None:
+                    stream.synchronize()
         except Exception as error:
             job.steps.close()
             if self._failure is None and not isinstance(error, NonFiniteError):
@@ -307,11 +309,11 @@ class Reducer:
             self._warm = True
 
     @contextmanager
-    def _on_stream(self, device: torch.device, ready: Any) -> Iterator[None]:
-        """Work on a stream of this thread, beside backward's, from the event `ready` until the device has finished."""
+    def _on_stream(self, device: torch.device, ready: Any) -> Iterator[Any]:
+        """Work on a stream of this thread, beside backward's, after the event `ready`. Yield it, if there is one."""
         module = _stream_module(device)
         if module is None:
-            yield
+            yield None
             return
         module.set_device(device)
         if device not in self._streams:
@@ -319,8 +321,7 @@ class Reducer:
         stream = self._streams[device]
         stream.wait_event(ready)
         with module.stream(stream):
-            yield
-        stream.synchronize()
+            yield stream
 
 
 def _raising(error: Exception) -> Steps[Any]:
