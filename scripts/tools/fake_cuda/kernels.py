@@ -46,7 +46,6 @@ READ_RESULTS = frozenset(
         "masked_select",
         "equal",
         "bincount",
-        "repeat_interleave",
         "embedding_dense_backward",
         "_unique",
         "_unique2",
@@ -109,7 +108,7 @@ class _Kernel:
         devices = {tensor.device for tensor in tensors if tensor.is_cuda}
         device = next(iter(devices), kwargs.get("device"))
         with self._random_stream(device, kwargs.get("generator")):
-            if self._name in CUBLAS or self._reads_results(args):
+            if self._name in CUBLAS or self._reads_results(args, kwargs):
                 if len(devices) > 1 or (self._name in CUBLAS and not all(tensor.is_cuda for tensor in tensors)):
                     raise RuntimeError(f"Expected all tensors to be on the same device, in {self._name}")
                 _runtime.fake_cuda_count(1, int(self._name not in CUBLAS))
@@ -118,7 +117,9 @@ class _Kernel:
             pytree.tree_map(_write, results, self._compute(args, kwargs))
             return results
 
-    def _reads_results(self, args: tuple[Any, ...]) -> bool:
+    def _reads_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        if self._name == "repeat_interleave":
+            return kwargs.get("output_size") is None
         if self._name in ("index", "_index_put_impl_"):  # a mask is turned into indices by `nonzero`
             return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
         return self._name in READ_RESULTS
@@ -128,8 +129,11 @@ class _Kernel:
         boxed = list(args)
         for index, (value, declared) in enumerate(zip(args, self._operator._schema.arguments, strict=False)):
             if isinstance(value, int | float | complex) and isinstance(declared.type, torch.TensorType):
-                dtype = torch.float64 if isinstance(value, float) else None
-                boxed[index] = torch.tensor(value, dtype=dtype, device=_CPU)
+                number = torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None, device=_CPU)
+                other = next((argument for argument in args if isinstance(argument, Tensor)), number)
+                dtype = torch.result_type(other, value)
+                # A tensor may widen the result where a number does not, as in `integers * 0.5`.
+                boxed[index] = number if torch.result_type(other, number) == dtype else number.to(dtype)
         return boxed
 
     def _compute(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
