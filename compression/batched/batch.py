@@ -91,7 +91,7 @@ class Batch:
         self.n = sum(ctx.n for ctx in self._layout)
         self._slabs = list(self._cut(slab or SLAB))
         self.feedback = any(group.feedback for slab in self._slabs for group in slab.groups)
-        self._repeated: dict[int, Batch] = {1: self}
+        self._repeated: dict[int, Batch] = {}
 
     def encode(self, flat: Tensor, contexts: Sequence[Context], residual: Tensor | None = None) -> Encoded:
         """Return the slots of all chunks.
@@ -169,7 +169,7 @@ class Batch:
             self._repeated[count] = Batch(chunks, self.device, _SLABS_OF_TERMS * SLAB)
         contexts = [ctx for own in senders for ctx in own]
         slabs = self._repeated[count]._decode_slabs(data, contexts, sizes)
-        return list(joined([part for _, values in slabs for part in values]).split(self.n))
+        return list(joined([joined(values) for _, values in slabs]).split(self.n))
 
     def _decode_slabs(
         self, data: Tensor, contexts: Sequence[Context], sizes: Sequence[int]
