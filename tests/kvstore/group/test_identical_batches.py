@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-
 import numpy as np
 import pytest
 
@@ -11,7 +9,6 @@ from kvstore.compression.copies import LazyDifference
 from kvstore.group.fingerprints import ATTEMPTS, KEYS, FirstPushes
 from kvstore.group.identical_batches import identical_batches_warning
 from kvstore.values.dtypes import DTYPES
-from tests.simulator.pretend_support import skip_without_pretend_device
 
 NOISE = np.random.default_rng(0).standard_normal(100_000).astype(np.float32)
 
@@ -87,29 +84,23 @@ def test_fingerprints_of_different_lengths_do_not_match():
     assert identical_batches_warning({0: {"w@1": [0.5], "w@2": [1.5]}, 1: {"w@1": [0.5], "w@2": []}}) == ""
 
 
-ON_DEVICE = """
-import torch
-from kvstore.group.fingerprints import FirstPushes
-from tests.simulator import pretend
+@pytest.mark.gpu
+def test_the_host_waits_for_a_device_once():
+    torch = pytest.importorskip("torch")
+    from tests.cuda.machines import need_counters
+    from tests.cuda.operators import Operators, like_mps
 
-device, found = pretend.install(), []
-tensors = [torch.zeros(500), torch.randn(50_000), torch.randn(500).bfloat16()]
-tensors = [tensor.to(device) for tensor in tensors]
-watch = FirstPushes(found.append)
-with pretend.like_mps(), pretend.counting() as counts:
-    for number in range(1, 9):
-        for key, tensor in enumerate(tensors):
-            watch.observe([(key, number, tensor)])
-assert [list(fingerprints) for fingerprints in found] == [["1@1", "1@2", "2@1", "2@2"]], found
-assert counts.syncs == 1 and counts.bytes_to_host < 10_000, counts
-"""
-
-
-def test_the_host_waits_for_a_device_once(preloaded, tmp_path, pytestconfig):
-    skip_without_pretend_device()
-    (tmp_path / "program.py").write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{ON_DEVICE}")
-    done = subprocess.run([*preloaded, tmp_path / "program.py"], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    need_counters()
+    tensors = [tensor.cuda() for tensor in (torch.zeros(500), torch.randn(50_000), torch.randn(500).bfloat16())]
+    found = []
+    watch = FirstPushes(found.append)
+    with like_mps(), Operators() as operators:
+        for number in range(1, 9):
+            for key, tensor in enumerate(tensors):
+                watch.observe([(key, number, tensor)])
+    assert [list(fingerprints) for fingerprints in found] == [["1@1", "1@2", "2@1", "2@2"]]
+    assert operators.nonzero("waits") == [1]
+    assert sum(operators.nonzero("bytes_to_host")) < 10_000
 
 
 def test_a_pseudo_gradient_gets_a_fingerprint_whatever_its_shape():
