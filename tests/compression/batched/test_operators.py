@@ -19,7 +19,7 @@ pytestmark = pytest.mark.gpu
 DEVICE = torch.device("cuda", 0)
 MAIN = ("auto", "eden", "2bit")
 LAYER = [(96, 200), (96,), (200, 96), (200,), (70, 70)]
-LIMITS = {"auto": (84, 60), "auto-4": (94, 61), "eden": (60, 60), "2bit": (60, 60), "2bit-fixed": (60, 60)}
+LIMITS = {"auto": (74, 47), "auto-4": (84, 49), "eden": (45, 27), "2bit": (51, 8), "2bit-fixed": (16, 8)}
 """The most operators that a bucket may take to encode and to decode."""
 
 
