@@ -53,7 +53,7 @@ class Job(NamedTuple):
     codec: str
 
 
-class Model(nn.Module):
+class Model(nn.Module):  # type: ignore[misc]
     """Its gradients are random numbers that differ between ranks, and take no time to compute."""
 
     def __init__(self, job: Job) -> None:

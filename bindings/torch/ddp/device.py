@@ -186,6 +186,15 @@ class DeviceCoder:
                 torch.cat(run, out=self._flat[start:end])
 
 
+def least_segment(pieces: Pieces) -> int:
+    """Return the size at which a rail's segment should end, so that it fits a slab with its last piece and padding.
+
+    What spills into a second slab takes as many launches as the first, however little it is.
+    """
+    largest, padding = max((piece.n for piece in pieces), default=0), batching.SLAB // 32
+    return max(batching.SLAB - largest - padding, batching.SLAB // 2)
+
+
 def _slabs(rails: Sequence[Received]) -> Iterator[list[Received]]:
     """Yield the rails that are decoded together. A segment may have a slab for each rail, so this bounds the memory."""
     together: list[Received] = []

@@ -14,7 +14,7 @@ import torch
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.checks import FingerprintExchange, Settings, settings_of
-from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder
+from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder, least_segment
 from kvstore.bindings.torch.ddp.host import HostCoder
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
@@ -23,7 +23,6 @@ from kvstore.bindings.torch.ddp.state import UNSENT, Memory, Saved
 from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.bindings.torch.store import Compression, propagating
-from kvstore.compression.batched import batch
 from kvstore.compression.batched.slots import supports
 from kvstore.compression.codec import Params
 from kvstore.compression.kernels.choose import encodes_on_device
@@ -272,7 +271,7 @@ class Reducer:
         coder: Coder
         machines = self._plan.machines
         if self._all_on_devices and not flat.is_cpu and supports(self._params, gradients[0].dtype):
-            values, least = flat, batch.SLAB
+            values, least = flat, least_segment(pieces)
             coder = DeviceCoder(flat, self._memory, self._batches, self._sender, machines)
         else:
             values, least = flat.cpu(), self._segment

@@ -10,9 +10,9 @@ from kvstore.bindings.torch.ddp import reducer  # noqa: E402
 from kvstore.bindings.torch.ddp.all_reduce import Received, by_owner  # noqa: E402
 from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
-from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder  # noqa: E402
+from kvstore.bindings.torch.ddp.device import Batches, DeviceCoder, least_segment  # noqa: E402
 from kvstore.bindings.torch.ddp.host import HostCoder  # noqa: E402
-from kvstore.bindings.torch.ddp.plan import EVERY_RANK, Plan  # noqa: E402
+from kvstore.bindings.torch.ddp.plan import EVERY_RANK, Plan, segments  # noqa: E402
 from kvstore.bindings.torch.ddp.state import Memory  # noqa: E402
 from kvstore.compression.batched import batch  # noqa: E402
 from tests.cuda.machines import need_gpus  # noqa: E402
@@ -77,6 +77,16 @@ def test_the_scratch_memory_of_decoding_does_not_grow_with_the_rails(monkeypatch
         return torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()
 
     assert peak(4) < 1.25 * peak(1) < 50 * batch.SLAB
+
+
+@pytest.mark.parametrize("shape", [(4080, 1020), (4096, 11008)])
+def test_the_segments_of_a_large_bucket_fit_one_slab_each(shape):
+    gradients = [Names().gradient(str(place), shape, torch.ones(1)) for place in range(5)]
+    pieces = Plan(reducer.parse_policy(AUTO).default, 2).next_round(gradients)
+    first, *_ = segments(pieces, 2, least_segment(pieces))
+    planned = Batches().get(first, torch.device("cpu"))
+    assert len(planned._slabs) == 1
+    assert planned.n > 0.75 * batch.SLAB
 
 
 def test_looking_up_batches_is_linear_in_the_model(monkeypatch):
