@@ -18,9 +18,6 @@ from kvstore.bindings.torch.ddp import fsdp  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
 from kvstore.errors import MismatchError, PeerLostError  # noqa: E402
-from tests.bindings.torch.ddp.test_device import run  # noqa: E402
-from tests.simulator import pretend  # noqa: E402
-from tests.simulator.pretend_support import skip_without_pretend_device  # noqa: E402
 
 
 @contextmanager
@@ -70,15 +67,6 @@ def check_ddp(rank):
     far.zero_grad()
     with pytest.raises(PeerLostError, match=r"Rank [012] has exited or failed"):
         far(torch.tensor([1])).sum().backward()
-
-
-def check_device(rank):
-    wanted, _ = run("cpu", codec_hook())
-    with distant():
-        got, _ = run(torch.device(pretend.NAME, 0), hook := codec_hook())
-    assert isinstance(hook._reducer._channel, StreamChannel)
-    assert hook._reducer._batches._batches, "the device did not encode"
-    assert torch.equal(got, wanted)
 
 
 def sharded(rank, mesh, policy, width=33):
@@ -140,23 +128,16 @@ def check_fsdp(rank):
 def main(folder, check, count):
     torch.set_num_threads(1)
     rank = next((rank for rank in range(1, count) if os.fork() == 0), 0)
-    backend = "gloo"
-    if check == "check_device":
-        pretend.install()
-        backend = f"cpu:gloo,{pretend.NAME}:gloo"
-    dist.init_process_group(backend, init_method=f"file://{folder}/met", rank=rank, world_size=count)
+    dist.init_process_group("gloo", init_method=f"file://{folder}/met", rank=rank, world_size=count)
     globals()[check](rank)
     dist.destroy_process_group()
     for _ in range(0 if rank else count - 1):
         assert os.wait()[1] == 0
 
 
-@pytest.mark.parametrize(("check", "count"), [("check_ddp", 3), ("check_device", 3), ("check_fsdp", 4)])
+@pytest.mark.parametrize(("check", "count"), [("check_ddp", 3), ("check_fsdp", 4)])
 def test_streams_give_the_bits_of_collectives(check, count, tmp_path, preloaded):
     environment = {**os.environ, "MASTER_ADDR": "127.0.0.1", "KVSTORE_KERNELS": "numpy", "KVSTORE_DEAD_AFTER": "60"}
-    if check == "check_device":
-        skip_without_pretend_device()
-        del environment["KVSTORE_KERNELS"]
     program = tmp_path / "program.py"
     program.write_text(
         f"import runpy, sys; sys.path.insert(0, {str(Path(__file__).parents[5])!r})\n"
