@@ -250,9 +250,10 @@ def test_an_unchanged_base_model_is_not_saved_and_is_read_once_for_each_checkpoi
             optimizer.step()
             local.step()
             net.teacher[0].bias.data += 1
-        assert reads.count((512, 512)) == 2
+        # Once at the start. Then each of the three rounds is copied, since SIGTERM may make it a checkpoint.
+        assert reads.count((512, 512)) == 1 + 3
         local.save_checkpoint(tmp_path / "explicit")
-        assert reads.count((512, 512)) == 3
+        assert reads.count((512, 512)) == 1 + 3 + 1
         store.save(tmp_path / "saved")
 
     periodic_job(make_job, tmp_path, work, workers=1)
