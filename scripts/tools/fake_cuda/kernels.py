@@ -55,6 +55,8 @@ READ_RESULTS = frozenset(
     ]
 )
 """Their host code waits for a kernel's result and goes on with it, so it cannot run either."""
+FLOAT32_STATISTICS = frozenset(["native_layer_norm", "native_layer_norm_backward"])
+"""On CUDA they keep the statistics of 16-bit inputs in float32, a mixture that the CPU's kernels refuse."""
 
 _CPU = torch.device("cpu")
 _runtime = ctypes.CDLL(None)
@@ -148,6 +150,8 @@ class _Kernel:
             if not isinstance(value, Tensor) or not value.is_cuda:
                 return value
             view = _host_view(value)
+            if self._name in FLOAT32_STATISTICS:
+                return view.to(torch.promote_types(view.dtype, torch.float32))
             originals[id(view)] = value
             return view
 
