@@ -71,10 +71,11 @@ class _Participant:
         parameters: Parameters,
         objects: Sequence[Any],
         retentions: dict[Path, Retention],
+        device: torch.device,
     ) -> None:
         """`retentions` is by directory, and lasts from one checkpoint to the next. Only workers use it."""
         self._layout, self._replica, self._worker, self._parameters = layout, layout.replica, link.worker, parameters
-        self._link, self._retentions = link, retentions
+        self._link, self._retentions, self._device = link, retentions, device
         # Files that were written without `exclude` have the excluded buffers in this entry.
         self._objects = {BUFFERS: NamedTensors(partial(shared_buffers, parameters), parameters.excluded)}
         self._objects |= {f"holder {number}": stateful for number, stateful in enumerate(objects)}
@@ -128,7 +129,7 @@ class CheckpointWriter(_Participant):
     def _gather(self, files: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         layout = self._layout
         if layout.nested or layout.group_spans_job:
-            for others in gather_states(files, next(iter(self._parameters.tensors.values())).device):
+            for others in gather_states(files, self._device):
                 files = files | others
         if layout.store is not None and not layout.group_spans_job:
             for others in gather_through_store(files, layout.store):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
 from kvstore.bindings.torch.checkpoint.local_steps import CheckpointReader, CheckpointWriter
 from kvstore.bindings.torch.checkpoint.local_steps_files import Retention
@@ -34,6 +35,8 @@ class ReplicaCheckpoints:
         self._per_process = 0
         """How many `PerProcess` the leader has registered."""
         self._retentions: dict[Path, Retention] = {}
+        self._device = _accelerator_of(parameters) or torch.device("cpu")
+        """Where this process trains. It outlasts a move of the model to the CPU, for NCCL is bound to that GPU."""
         if layout.has_followers:
             per_process.follow_handovers(link, self._equal_in_replica, layout.replica, parameters)
         if parameters.excluded:
@@ -56,11 +59,12 @@ class ReplicaCheckpoints:
                 "optimizer when you save and load, or call local.register_state(optimizer)"
             )
         objects = self._select(stateful_objects)
-        return CheckpointWriter(self._layout, self._link, self._parameters, objects, self._retentions)
+        self._device = _accelerator_of(self._parameters) or self._device
+        return CheckpointWriter(self._layout, self._link, self._parameters, objects, self._retentions, self._device)
 
     def reader(self, stateful_objects: Sequence[Any]) -> CheckpointReader:
         objects = self._select(stateful_objects)
-        return CheckpointReader(self._layout, self._link, self._parameters, objects, self._retentions)
+        return CheckpointReader(self._layout, self._link, self._parameters, objects, self._retentions, self._device)
 
     def _select(self, stateful_objects: Sequence[Any]) -> list[Any]:
         """Return the objects of a checkpoint: these, or else the registered ones. The model is saved in any case."""
@@ -95,3 +99,8 @@ class ReplicaCheckpoints:
         self._per_process += 1
         name, layout = f"registered {self._per_process}", self._layout
         return per_process.PerProcess(stateful, name, layout.replica, self._link.requests, layout.gathers_shards)
+
+
+def _accelerator_of(parameters: Parameters) -> torch.device | None:
+    """Return the device of the first trained parameter that is not on the CPU."""
+    return next((tensor.device for tensor in parameters.tensors.values() if not tensor.is_cpu), None)

@@ -17,7 +17,6 @@ import numpy as np
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.parameters import refused
 from kvstore.errors import OperationTimeoutError, PayloadError, PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.values.dtypes import NDArray
@@ -270,13 +269,17 @@ def uses_nccl(group: Any, device: torch.device) -> bool:
 
 
 def sending_device(group: Any, device: torch.device) -> torch.device:
-    """Return where the group takes the bytes of gradients on `device`. Raises ParameterError if it takes none."""
-    backends = dist.get_backend_config(group)
-    if f"{device.type}:" in backends:
+    """Return where the group takes the bytes of tensors on `device`: there, on the CPU, or else on its own device.
+
+    A model may be on the CPU although the group has only NCCL: it is offloaded, or training has ended.
+    """
+    device_types = [backend.partition(":")[0] for backend in dist.get_backend_config(group).split(",")]
+    if device.type in device_types:
         return device
-    if "cpu:" not in backends:
-        raise refused("process_group", f"a group with backends {backends!r}", f"one that supports {device} tensors")
-    return torch.device("cpu")
+    if "cpu" in device_types:
+        return torch.device("cpu")
+    bound: torch.device | None = group.bound_device_id
+    return bound or torch.device(device_types[0], torch.get_device_module(device_types[0]).current_device())
 
 
 def timeout_of(group: Any, device: torch.device) -> timedelta:
