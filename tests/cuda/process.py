@@ -1,0 +1,16 @@
+"""For the programs that `machines.py` starts: where this process is."""
+
+import os
+
+from kvstore.network import addresses
+
+IS_LAUNCHED = "DMLC_WORKER_ID" in os.environ
+MACHINE = int(os.environ["DMLC_WORKER_ID" if IS_LAUNCHED else "GROUP_RANK"])
+LOCAL_RANK = int(os.environ["LOCAL_RANK"])
+
+
+def use_only_nccl_variables():
+    """Users of GPUs do not configure gloo, and checkpoints are then gathered by NCCL. All stays on loopback."""
+    os.environ.pop("GLOO_SOCKET_IFNAME", None)
+    os.environ["NCCL_SOCKET_IFNAME"] = "lo"
+    addresses._OUTSIDE = "127.0.0.1"
