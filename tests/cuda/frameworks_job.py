@@ -71,6 +71,7 @@ def with_trainer(run):
         if "loss" in row and (not run.resumes or row["step"] > SAVED_AT):
             run.seen["losses"].append(row["loss"])
             run.note_metrics(row)
+    assert trainer.evaluate(data[: 4 * BATCH])["eval_loss"] < run.seen["losses"][0]
     trainer.save_model()
     return run.result(model)
 
@@ -174,7 +175,7 @@ def main(folder, framework, *cases):
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     train = {"trainer": with_trainer, "accelerate": with_accelerate, "lightning": with_lightning}[framework]
     for case in cases:
-        print(f"case {case}", flush=True)
+        sys.stderr.write(f"case {case}\n")
         home = Path(folder, case)
         # Under `gradkv launch` each machine has a disk of its own.
         disk = home / f"disk{MACHINE if IS_LAUNCHED else 0}"

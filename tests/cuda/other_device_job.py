@@ -14,6 +14,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from kvstore.bindings.torch import LocalSteps, codec_hook
+from kvstore.bindings.torch.ddp.channel import sending_device
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.cuda.process import LOCAL_RANK, MACHINE, use_only_nccl_variables
 
@@ -75,6 +76,12 @@ def assert_resumes(start, moves=False):
     local.finish()
     local.close()
     assert torch.equal(values(resumed), values(whole))
+
+
+def check_a_group_with_a_device_id_takes_precedence_over_the_current_device():
+    cpu, bound = torch.device("cpu"), dist.new_group(device_id=GPU)
+    assert sending_device(bound, cpu) == GPU
+    assert sending_device(dist.group.WORLD, cpu) == torch.device("cuda", 0)
 
 
 def check_a_checkpoint_of_a_model_that_was_moved_to_the_cpu():
