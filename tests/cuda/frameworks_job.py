@@ -80,11 +80,12 @@ def with_accelerate(run):
     from accelerate import Accelerator
     from accelerate.state import AcceleratorState
 
-    from kvstore.bindings.accelerate import compress_gradients, share_data, use_local_steps
+    from kvstore.bindings.accelerate import compress_gradients, share_data, skip_initial_broadcast, use_local_steps
 
     AcceleratorState._reset_state()  # it allows a process only one precision
     accelerator = Accelerator(mixed_precision={"bf16-mixed": "bf16", "16-mixed": "fp16"}.get(run.precision, "no"))
     accelerator.trackers = [Tracker(run)]
+    skip_initial_broadcast(accelerator)
     model = nn.Sequential(nn.Linear(64, 64, dtype=run.weight_dtype))
     run.watch(model[0])  # accelerate converts the model's own output to float32
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.03)
