@@ -1,0 +1,23 @@
+"""A closed `LocalSteps` takes no part in the later life of its store, whenever the garbage collector frees it."""
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+
+
+def test_a_load_of_the_store_leaves_the_model_of_a_closed_run_alone(make_job, regression, tmp_path):
+    def work(store):
+        old_net, net = regression.model(1), regression.model(2)
+        old = LocalSteps(old_net, kvstore=store, optimizer=(), sync_every=1)
+        uncollected = old._link.worker
+        old.close()
+        before = old_net[0].weight.clone()
+        local = LocalSteps(net, kvstore=store, optimizer=(), sync_every=1)
+        store.save(tmp_path / "saved")
+        store.load(tmp_path / "saved")
+        local.close()
+        return uncollected.has_loaded_state, torch.equal(old_net[0].weight, before)
+
+    assert make_job(2, 1).parallel(work) == [(False, True)] * 2
