@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -101,12 +102,13 @@ class Replica(Group):
         if self.size == 1:
             return
         tensors = [tensor for tensor in tensors if has_elements(tensor)]
-        for tensor, shape in zip(tensors, self.leader_value([list(t.shape) for t in tensors]), strict=True):
+        shapes, on_host = self._survey(tensors, lambda tensor: list(tensor.shape))
+        for tensor, (shape, *_), uses_host in zip(tensors, shapes, on_host, strict=True):
             if list(tensor.shape) != shape and not is_sharded(tensor):
                 tensor.resize_(shape)
             if (stored := as_stored(tensor)).numel():
-                dense = stored.contiguous()
-                dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(stored))
+                dense = (stored.cpu() if uses_host else stored).contiguous()
+                dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(dense))
                 if dense is not stored:
                     stored.copy_(dense)
 
@@ -117,16 +119,26 @@ class Replica(Group):
 
     def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
         """Give all processes the mean of each tensor whose values differ, in place. Return whether there is one."""
-        by_process = self.run_on_all_ranks(lambda: [checksum(tensor) for tensor in tensors])
-        differing = []
-        for index, tensor in enumerate(tensors):
-            if len({checksums[index] for checksums in by_process}) > 1:
-                differing.append(as_stored(tensor))
-        for tensor in differing:
-            total = tensor.to(torch.promote_types(tensor.dtype, torch.float32)).contiguous()
-            dist.all_reduce(total, group=self._group_for(tensor))
-            tensor.copy_(total / self.size)
-        return bool(differing)
+        checksums, on_host = self._survey(tensors, checksum)
+        differs = [len(set(by_process)) > 1 for by_process in checksums]
+        for tensor, uses_host in itertools.compress(zip(tensors, on_host, strict=True), differs):
+            stored = as_stored(tensor)
+            device = "cpu" if uses_host else stored.device
+            total = stored.to(device, torch.promote_types(stored.dtype, torch.float32)).contiguous()
+            dist.all_reduce(total, group=self._group_for(total))
+            stored.copy_(total / self.size)
+        return any(differs)
+
+    def _survey(
+        self, tensors: Collection[torch.Tensor], describe: Callable[[torch.Tensor], Any]
+    ) -> tuple[list[tuple[Any, ...]], list[bool]]:
+        """Return for each tensor its descriptions by position, and whether it is on the CPU in any process.
+
+        All processes then send it from there, since they have to use the same group.
+        """
+        by_process = self.run_on_all_ranks(lambda: ([*map(describe, tensors)], [tensor.is_cpu for tensor in tensors]))
+        descriptions, is_cpu = zip(*by_process, strict=True)
+        return list(zip(*descriptions, strict=True)), [any(flags) for flags in zip(*is_cpu, strict=True)]
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group

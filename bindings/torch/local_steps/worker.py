@@ -142,6 +142,7 @@ class Worker:
             self._restore_progress(progress)
         if store.checkpoints.resuming:
             self._compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
+        self._is_closed = False
         self._registered_state.after_load(self._after_store_load)
 
     @property
@@ -322,6 +323,7 @@ class Worker:
 
     def close(self) -> None:
         """Leave the store to the next binding."""
+        self._is_closed = True
         self._checkpoint_check.check_now(self.kvstore.group)
         self.release_keys(include_trained=True)
         self._keys.release()
@@ -447,6 +449,8 @@ class Worker:
 
     def _after_store_load(self, checkpoint: Checkpoint) -> None:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
+        if self._is_closed:  # the store calls it until the garbage collector runs, which differs between ranks
+            return
         progress = self._registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
             pulled = zip(self.trained_names, self.kvstore.pull(self.trained_names), strict=True)
