@@ -51,6 +51,14 @@ int device_count() {
     return given ? atoi(given) : 4;
 }
 
+// The number of a visible device among all devices of the host.
+int physical_number(int device) {
+    const char *visible = getenv("CUDA_VISIBLE_DEVICES");
+    if (visible == nullptr) return device;
+    for (; device > 0 && strchr(visible, ','); device--) visible = strchr(visible, ',') + 1;
+    return atoi(visible);
+}
+
 int place_of(const void *pointer) {
     auto address = static_cast<const char *>(pointer);
     std::lock_guard guard(allocations_lock);
@@ -144,9 +152,10 @@ cudaError_t cudaSetDevice(int device) {
     return answer(&current_device, device);
 }
 
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int) {
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int device) {
     *properties = {};
     strcpy(properties->name, "fake CUDA device");
+    properties->uuid.bytes[0] = physical_number(device);
     properties->major = 8;
     properties->totalGlobalMem = DEVICE_MEMORY;
     properties->l2CacheSize = 40 << 20;
