@@ -51,7 +51,6 @@ READ_RESULTS = frozenset(
         "_unique2",
         "unique_dim",
         "unique_consecutive",
-        "_coalesce",
     ]
 )
 """Their host code waits for a kernel's result and goes on with it, so it cannot run either."""
@@ -77,6 +76,16 @@ def install() -> None:
         warnings.simplefilter("ignore")  # PyTorch warns of overriding a kernel
         for operator in _cuda_operators():
             library.impl(operator, _Kernel(operator), "CUDA", with_keyset=True, allow_override=True)
+        library.impl("_coalesce", _coalesce, "SparseCUDA", allow_override=True)
+
+
+def _coalesce(tensor: Tensor) -> Tensor:
+    """Of the sparse operators only this one, and those that call dense ones, give values."""
+    _runtime.fake_cuda_count(1, 1)
+    parts = _host_view(tensor._indices()), _host_view(tensor._values())
+    found = torch.sparse_coo_tensor(*parts, tensor.shape, check_invariants=False).coalesce()
+    indices, values = _on_device(found._indices(), tensor.device), _on_device(found._values(), tensor.device)
+    return torch.sparse_coo_tensor(indices, values, tensor.shape, is_coalesced=True, check_invariants=False)
 
 
 def _cuda_operators() -> list[Any]:
