@@ -1,19 +1,20 @@
-"""Models on the pretend device: which thread writes to it, and the guard against changing gradients too early."""
+"""Models on a GPU: which thread writes to it, and the guard against changing gradients too early."""
 
 import subprocess
-import sys
 
 import pytest
 
-from tests.simulator.pretend_support import skip_without_pretend_device
+from tests.cuda.machines import need_gpus
+
+pytestmark = pytest.mark.gpu
 
 PROGRAM = """
-import contextlib, unittest.mock, pytest, torch, kvstore
+import contextlib, pytest, torch, kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer, comm_hook
+from tests.cuda.threads import watch_new_threads
 from tests.kvstore.conftest import Job
-from tests.simulator import pretend
 
-device = pretend.install() if DEVICE == "pretend" else torch.device(DEVICE)
+device, threads_on_gpu = torch.device("cuda"), watch_new_threads()
 torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
 groups = [torch.distributed.new_group([0]) for _ in range(2)]
 job, second_job = Job(), Job()
@@ -97,26 +98,21 @@ def train_by_hook(kv, where, **options):
 
 
 with contextlib.closing(job), contextlib.closing(second_job):
-    with pretend.counting() as counts:
-        first, second = job.parallel(lambda kv: train(kv, device))
+    first, second = job.parallel(lambda kv: train(kv, device))
     assert torch.equal(first, second) and not torch.equal(first, weights(model("cpu")[0]))
     torch.testing.assert_close(first, job.parallel(lambda kv: train(kv, "cpu"))[0], rtol=1e-3, atol=1e-5)
-    with pretend.counting() as more:
-        first, second = job.parallel(lambda kv: train_by_others(kv, device))
-        assert torch.equal(first, second)
-        first, second = job.parallel(lambda kv: train_by_hook(kv, device))
+    first, second = job.parallel(lambda kv: train_by_others(kv, device))
+    assert torch.equal(first, second)
+    first, second = job.parallel(lambda kv: train_by_hook(kv, device))
     expected, _ = job.parallel(lambda kv: train_by_hook(kv, "cpu"))
     assert torch.equal(first, second)
     torch.testing.assert_close(first, expected, rtol=1e-3, atol=1e-5)
-    # These options need pinned memory, which the pretend device lacks. So CPU tensors take the hook's path for devices.
-    with unittest.mock.patch.object(torch.Tensor, "is_cpu", False):
-        skipping = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
-        for options in ({"static_graph": True}, skipping):
-            for found in job.parallel(lambda kv: train_by_hook(kv, "cpu", **options)):
-                torch.testing.assert_close(found[-3:], expected)
+    skipping = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+    for options in ({"static_graph": True}, skipping):
+        for found in job.parallel(lambda kv: train_by_hook(kv, device, **options)):
+            torch.testing.assert_close(found[-3:], first)
     ours = {kv._thread._thread.name for kv in job.stores}
-    if DEVICE == "pretend":
-        assert counts.to_device and more.to_device and not ours & (counts.threads | more.threads)
+    assert threads_on_gpu and not ours & threads_on_gpu
 
 with kvstore.create("device") as kv:  # it writes the sums during backward
     train(kv, device)
@@ -124,14 +120,9 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("kind", ["pretend", pytest.param("cuda", marks=pytest.mark.gpu)])
-def test_the_guard_works_and_the_stores_thread_stays_off_the_device(kind, preloaded, tmp_path, pytestconfig):
-    if kind == "pretend":
-        skip_without_pretend_device()
-    elif not pytest.importorskip("torch").cuda.is_available():
-        pytest.skip("PyTorch has no CUDA or ROCm device")
-    python = preloaded if kind == "pretend" else [sys.executable]  # CUDA does not survive a fork
+def test_the_guard_works_and_the_stores_thread_stays_off_the_device(preloaded, tmp_path, pytestconfig):
+    need_gpus(1)
     program = tmp_path / "program.py"
-    program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r}); DEVICE = {kind!r}\n{PROGRAM}")
-    result = subprocess.run([*python, str(program)], capture_output=True, text=True, timeout=100, check=False)
+    program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
+    result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 0, result.stderr

@@ -1,25 +1,25 @@
-"""How often `DistributedOptimizer` waits for the pretend device in a step, with a model of many matrices."""
+"""How often `DistributedOptimizer` waits for the GPU in a step, with a model of many matrices."""
 
 import json
 import subprocess
 
 import pytest
 
-from tests.simulator.pretend_support import skip_without_pretend_device
+from tests.cuda.machines import need_counters
+
+pytestmark = pytest.mark.gpu
 
 PROGRAM = """
-import contextlib, json, threading, numpy, torch
-import kvstore.bindings.torch.store, kvstore.compression.batched.pushes, kvstore.compression.kernels.torch.eden
+import contextlib, json, threading, torch
+import kvstore.bindings.torch.store, kvstore.compression.batched.pushes
 from kvstore.bindings.torch import DistributedOptimizer
+from scripts.tools.fake_cuda import counters
+from tests.cuda.threads import watch_new_threads
 from tests.kvstore.conftest import Job
-from tests.simulator import pretend
 
-device, here = pretend.install(), threading.local()
+device, here, threads_on_gpu = torch.device("cuda"), threading.local(), watch_new_threads()
 kvstore.bindings.torch.store.node_name = lambda: here.machine
 kvstore.bindings.torch.exchange.FUSED = kvstore.compression.batched.pushes.SLAB = 64 * 128  # as if matrices were large
-kvstore.compression.kernels.torch.eden.upload = lambda array, device, dtype=None: torch.from_numpy(
-    numpy.ascontiguousarray(array, dtype)
-).to(device, non_blocking=True)  # as it does on CUDA
 
 
 def prepare(kv, machines, where, compression):
@@ -45,13 +45,14 @@ def train(machines, where, compression):
         for kv in job.stores:
             kv.expect_identical_pushes()  # that check waits once, at the start
         job.parallel(lambda kv: ranks[kv.rank][1]())
-        with pretend.counting() as counts:
-            job.parallel(lambda kv: ranks[kv.rank][1]())
-        assert not any(name.startswith("gradkv peer") for name in counts.threads)
-        assert not counts.threads & {kv._thread._thread.name for kv in job.stores}
+        before = counters.read()
+        job.parallel(lambda kv: ranks[kv.rank][1]())
+        counts = counters.read().since(before)
+        assert not any(name.startswith("gradkv peer") for name in threads_on_gpu)
+        assert not threads_on_gpu & {kv._thread._thread.name for kv in job.stores}
     first, *others = (torch.stack([weight.detach().cpu() for weight in weights]) for weights, _ in ranks)
     assert all(torch.equal(first, other) for other in others)
-    return first, counts.syncs
+    return first, counts.waits
 
 
 found = {}
@@ -60,13 +61,14 @@ for machines in ("a", "aab"):
     for codec in (None, "auto"):
         weights, waits = train(machines, device, codec)
         found[f"{machines} {codec}"] = waits, float((weights - exact).norm() / exact.norm())
+assert threads_on_gpu
 print(json.dumps(found))
 """
 
 
 def test_the_number_of_waits_does_not_grow_with_the_number_of_matrices(preloaded, tmp_path, pytestconfig):
     """A rank waits in each of four calls, and once to detect edits. An owner that encodes waits again in each call."""
-    skip_without_pretend_device()
+    need_counters()
     program = tmp_path / "program.py"
     program.write_text(f"import sys; sys.path.insert(0, {str(pytestconfig.rootpath)!r})\n{PROGRAM}")
     result = subprocess.run([*preloaded, str(program)], capture_output=True, text=True, timeout=200, check=False)
