@@ -73,8 +73,16 @@ class WeightSync:
             observer.pre_hook(optimizer)
 
     def check(self) -> None:
-        """Note the edits for the next `flags`. Call it once the gradients are exchanged. It does not communicate."""
+        """Note the step for the next `flags`. Call it once the gradients are exchanged."""
         self._stepped = True
+
+    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Count the changes since `before_step` as training, and note earlier edits for the next `flags`.
+
+        This waits for the device, which has the optimizer's step to work on meanwhile. It does not communicate.
+        """
+        for observer in list(self._observers):
+            observer.post_hook(optimizer)
         edited = self._edits.take()
         if edited:
             self._edited = edited
@@ -83,11 +91,6 @@ class WeightSync:
         self._steps += 1
         if self._steps % WINDOW == 0:
             self._edits.end_window()
-
-    def after_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Count the changes since `before_step` as training."""
-        for observer in list(self._observers):
-            observer.post_hook(optimizer)
 
     def flags(self) -> list[bool]:
         """Return whether this rank has edited weights, has stepped since the last exchange, and has not."""

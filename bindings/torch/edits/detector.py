@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
-from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms
+from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms, start_norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
 from torch import Tensor
@@ -59,6 +59,8 @@ class Edits:
         self.untracked: list[Tensor] = []
         """Tensors with a gradient that the last optimizer to step these parameters had besides them."""
         self._updates: dict[str, None] = {}
+        self._unjudged: tuple[list[str], Callable[[], list[float]]] | None = None
+        """The parameters of a comparison that the device may still be working on, and the sizes of their changes."""
         self._since_whole = RECURRING
         resumed_values = parameters.tensors if resumed and enabled else {}
         self._resumed = {name: as_stored(tensor).to("cpu", copy=True) for name, tensor in resumed_values.items()}
@@ -66,6 +68,7 @@ class Edits:
 
     def accept(self, names: Iterable[str]) -> None:
         """Take the current values of these parameters as known; call it after writing to them."""
+        self._judge()
         tensors = self._parameters.tensors
         for name in names if self._enabled else ():
             current, track = fingerprint(tensors[name]), self._tracks.get(name)
@@ -76,28 +79,8 @@ class Edits:
 
     def detect(self, names: Iterable[str]) -> list[str]:
         """Compare these parameters with their known values; return the external updates, and note them for `take`."""
-        if not self._enabled:
-            return []
-        tensors = self._parameters.tensors
-        found = {name: fingerprint(tensors[name]) for name in names}
-        for name, current in list(found.items()):
-            track = self._tracks.get(name)
-            if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
-                self.accept([name])
-                del found[name]
-            elif not are_comparable(track.fingerprint, current):
-                track.fingerprint, track.step = track.fingerprint.to(current), track.step.to(current)
-                track.window, track.last_window = track.window.to(current), track.last_window.to(current)
-        sizes = norms([current - self._tracks[name].fingerprint for name, current in found.items()])
-        edited = {name: size for name, size in zip(found, sizes, strict=True) if size}
-        for name, current in found.items():
-            self._tracks[name].fingerprint = current
-        tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
-        others = {name: size for name, size in edited.items() if name not in tables}
-        large = self._large(others, len(found) - len(tables)) if others else []
-        updates = self._undone_if_resumed(large + tables if 2 * len(large) > len(found) - len(tables) else large, found)
-        self._updates |= dict.fromkeys(updates)
-        return updates
+        self._compare(names)
+        return self._judge()
 
     def fingerprints(self) -> dict[str, Tensor]:
         """Return the fingerprints of the known values."""
@@ -105,6 +88,7 @@ class Edits:
 
     def take(self) -> list[str]:
         """Return the parameters with an external update since the last call."""
+        self._judge()
         updates, self._updates = self._updates, {}
         return [name for name in updates if name in self._parameters.tensors]
 
@@ -118,31 +102,75 @@ class Edits:
 
     def end_window(self) -> None:
         """Begin the next window of steps."""
+        self._judge()
         self._resumed = {}
         self._tracks = {name: track for name, track in self._tracks.items() if name in self._parameters.tensors}
         for track in self._tracks.values():
             track.last_window, track.window = track.window, torch.zeros_like(track.window)
 
     def before_step(self, optimizer: torch.optim.Optimizer) -> None:
-        """Call `detect` for the optimizer's parameters, before its step changes them."""
+        """Compare the optimizer's parameters, before its step changes them.
+
+        Only `take` and `after_step` wait for the result. A device has the step to work on in the latter.
+        """
         names = self._parameters.names_in(optimizer)
         if names:
             self.untracked = self._parameters.untracked(optimizer)
-            self.detect(names)
+            self._compare(names)
+            if self._resumed:  # an update has to be undone before the step
+                self._judge()
 
     def after_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Count the changes since `before_step` as training."""
         names = self._parameters.names_in(optimizer)
         if not names or not self._enabled:
             return
+        found = [fingerprint(self._parameters.tensors[name]) for name in names]
+        self._judge()
         self._since_whole += 1
-        for name in names:
-            track = self._tracks[name]
-            current = fingerprint(self._parameters.tensors[name])
-            track.step = current - track.fingerprint
-            track.window = track.window + track.step
-            track.fingerprint = current
+        tracks = [self._tracks[name] for name in names]
+        steps = torch._foreach_sub(found, [track.fingerprint for track in tracks])
+        windows = torch._foreach_add([track.window for track in tracks], steps)
+        for track, current, step, window in zip(tracks, found, steps, windows, strict=True):
+            track.fingerprint, track.step, track.window = current, step, window
             track.steps += 1
+
+    def _compare(self, names: Iterable[str]) -> None:
+        """Begin to compare these parameters with their known values. It does not wait for the device."""
+        self._judge()
+        if not self._enabled:
+            return
+        tensors = self._parameters.tensors
+        found = {name: fingerprint(tensors[name]) for name in names}
+        for name, current in list(found.items()):
+            track = self._tracks.get(name)
+            if track is None or not self._parameters.fits(name):  # a change of structure, which the binding handles
+                self.accept([name])
+                del found[name]
+            elif not are_comparable(track.fingerprint, current):
+                track.fingerprint, track.step = track.fingerprint.to(current), track.step.to(current)
+                track.window, track.last_window = track.window.to(current), track.last_window.to(current)
+        if found:
+            tracks = [self._tracks[name] for name in found]
+            changes = torch._foreach_sub([*found.values()], [track.fingerprint for track in tracks])
+            self._unjudged = [*found], start_norms(changes)
+            for track, current in zip(tracks, found.values(), strict=True):
+                track.fingerprint = current
+
+    def _judge(self) -> list[str]:
+        """Finish the last comparison, before anything changes the tracks. Return its external updates."""
+        if self._unjudged is None:
+            return []
+        (compared, sizes), self._unjudged = self._unjudged, None
+        tensors = self._parameters.tensors
+        edited = {name: size for name, size in zip(compared, sizes(), strict=True) if size and name in tensors}
+        tables = renormalized_tables({name: tensors[name] for name in edited}, self._parameters.module)
+        others = {name: size for name, size in edited.items() if name not in tables}
+        candidates = len(compared) - len(tables)
+        large = self._large(others, candidates) if others else []
+        updates = self._undone_if_resumed(large + tables if 2 * len(large) > candidates else large, compared)
+        self._updates |= dict.fromkeys(updates)
+        return updates
 
     def _large(self, edited: Mapping[str, float], compared: int) -> list[str]:
         """Return the external updates among edits of these sizes. Replacing NaN by numbers is one, the reverse not."""

@@ -7,17 +7,20 @@ distance between two fingerprints estimates that between the tensors.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 
 import torch
 from kvstore.bindings.torch.parameters import as_stored
+from kvstore.compression.batched.transfers import host_like
 from torch import Tensor
 
 ROUNDING = 1e-6
 """A fingerprint may change by this share of its norm when it is computed on another device."""
 BLOCK = 256
 """Elements of a large tensor to each element of its fingerprint."""
+_CONVERTED = 1 << 16
+"""Blocks that are projected at once. It bounds the memory for converting half precision."""
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
@@ -27,10 +30,13 @@ def fingerprint(tensor: Tensor) -> Tensor:
     if len(flat) <= 16 * BLOCK:
         return flat.to(dtype, copy=True)
     whole, probe = len(flat) - len(flat) % BLOCK, _probe(dtype, flat.device)
-    parts = flat[:whole].view(-1, BLOCK).split(1 << 16)  # bounds the memory for converting half precision
-    # With `out`, autocast leaves the precision alone.
-    products = [torch.mv(part.to(dtype), probe, out=probe.new_empty(len(part))) for part in parts]
-    return torch.cat([*products, flat[whole:].to(dtype)])
+    blocks, rest = flat[:whole].view(-1, BLOCK), flat[whole:]
+    result = probe.new_empty(len(blocks) + len(rest))
+    for part, product in zip(blocks.split(_CONVERTED), result[: len(blocks)].split(_CONVERTED), strict=True):
+        torch.mv(part.to(dtype), probe, out=product)  # with `out`, autocast leaves the precision alone
+    if len(rest):
+        result[len(blocks) :] = rest
+    return result
 
 
 def checksum(tensor: Tensor) -> int:
@@ -40,10 +46,27 @@ def checksum(tensor: Tensor) -> int:
 
 def norms(tensors: Sequence[Tensor]) -> list[float]:
     """Return the norms, with one wait for the device."""
+    return start_norms(tensors)()
+
+
+def start_norms(tensors: Sequence[Tensor]) -> Callable[[], list[float]]:
+    """Return a function that waits for the norms. With CUDA it does not wait for work that is queued meanwhile."""
     if not tensors:
-        return []
-    sizes: list[float] = torch.stack([tensor.norm().to(tensors[0].device) for tensor in tensors]).tolist()
-    return sizes
+        return list
+    device = tensors[0].device
+    sizes = torch.stack([size.to(device) for size in torch._foreach_norm(list(tensors))])
+    copied = None
+    if sizes.is_cuda:
+        sizes = host_like(sizes).copy_(sizes, non_blocking=True)
+        copied = torch.cuda.current_stream(device).record_event()
+
+    def wait() -> list[float]:
+        if copied is not None:
+            copied.synchronize()
+        found: list[float] = sizes.tolist()
+        return found
+
+    return wait
 
 
 def are_comparable(first: Tensor, second: Tensor) -> bool:
