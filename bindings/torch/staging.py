@@ -1,45 +1,71 @@
-"""Exchanges tensors with a distributed store through host buffers, so that a call waits for a device at most twice."""
+"""Host buffers for tensors on a device, through which a call of the store waits for that device at most twice."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
 
-from kvstore.compression.batched.transfers import copy_to_device, host_like, to_host
-from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy
-from kvstore.distributed.store import DistStore
+import torch
+from kvstore.compression.batched.transfers import copy_to_device, host_like
 from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
-from kvstore.values.arrays import torch_tensor
-from kvstore.values.dtypes import NDArray
 from torch import Tensor
 
+_ALIGNMENT = 64
 
-def all_reduce(
-    store: DistStore,
-    hierarchy: Hierarchy | None,
-    values: Mapping[Key, Tensor],
-    outs: Mapping[Key, Tensor],
-    priority: int,
-) -> Handle:
-    """Start a `pushpull`, within the machine first if there is a `hierarchy`. A caller that waits writes devices."""
-    buffers = {key: host_like(out) for key, out in outs.items() if not out.is_cpu}
-    targets = {**outs, **buffers}
 
-    def place(key: Key, total: NDArray) -> Any:
-        like = values[key]
-        return total if like.is_cpu else copy_to_device(like.new_empty(total.shape), torch_tensor(total))
+def through_host(outs: Mapping[Key, Tensor], start: Callable[[dict[Key, Tensor]], Handle]) -> Handle:
+    """Call `start` with host tensors in place of the `outs`. A caller that waits copies them to their devices."""
+    buffers = host_buffers({key: out for key, out in outs.items() if not out.is_cpu})
 
     def write() -> None:
         while buffers:
             key, buffer = buffers.popitem()
             copy_to_device(outs[key], buffer)
 
-    if hierarchy is None:
-        handle = store.pushpull_async([*values], [*values.values()], out=[*targets.values()], priority=priority)
-    else:
-        summed = [key for key in values if hierarchy.covers(key)]
-        on_host = dict(zip(summed, to_host([values[key] for key in summed]), strict=True))
-        handle = hierarchy.all_reduce({**values, **on_host}, targets, priority, place)
+    handle = start({**outs, **buffers})
     return Deliveries().add(handle, write) if buffers else handle
+
+
+def host_buffers(tensors: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
+    """Return a new contiguous host tensor like each of these. For CUDA they are views of a few pinned blocks."""
+    buffers = {key: host_like(tensor) for key, tensor in tensors.items() if not tensor.is_cuda}
+    for size, offsets in pack({key: tensor.nbytes for key, tensor in tensors.items() if tensor.is_cuda}):
+        block = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+        for key, offset in offsets.items():
+            like = tensors[key]
+            buffers[key] = block[offset : offset + like.nbytes].view(like.dtype).view(like.shape)
+    return {key: buffers[key] for key in tensors}
+
+
+def pack(nbytes: Mapping[Key, int]) -> list[tuple[int, dict[Key, int]]]:
+    """Return blocks for arrays of these sizes: the size of each, and the offsets of its arrays.
+
+    PyTorch rounds pinned blocks up to a power of two. So one block for everything could be half empty.
+    """
+    largest_first = sorted(nbytes, key=lambda key: -nbytes[key])
+    left = {key: -(-nbytes[key] // _ALIGNMENT) * _ALIGNMENT for key in largest_first}
+    tolerated_waste = sum(left.values()) // 8
+    blocks = []
+    while left:
+        size = _power_of_two(sum(left.values()))
+        if size - sum(left.values()) > tolerated_waste:
+            size = max(size // 2, _power_of_two(max(left.values())))
+        offsets, used = {}, 0
+        for key, length in list(left.items()):
+            if used + length <= size:
+                offsets[key] = used
+                used += left.pop(key)
+        blocks.append((size, offsets))
+    return blocks
+
+
+def copy_to_host(targets: Mapping[Key, Tensor], sources: Mapping[Key, Tensor]) -> None:
+    """Copy each source to the target of its key. Only each device's last copy blocks: the others precede it."""
+    last = {source.device: key for key, source in sources.items() if source.numel()}
+    for key, source in sources.items():
+        targets[key].copy_(source, non_blocking=source.is_cuda and key != last.get(source.device))
+
+
+def _power_of_two(least: int) -> int:
+    return 1 << (max(least, _ALIGNMENT) - 1).bit_length()

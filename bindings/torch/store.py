@@ -17,10 +17,11 @@ from weakref import WeakKeyDictionary
 import torch
 from kvstore import create, joined, store_name
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
+from kvstore.bindings.torch.hierarchy.reductions import TensorHierarchy
 from kvstore.bindings.torch.parameters import as_stored, has_elements, refused
-from kvstore.bindings.torch.staging import all_reduce
+from kvstore.bindings.torch.staging import through_host
 from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
-from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_hierarchy
+from kvstore.distributed.hierarchy.sum_within_machine import find_peers
 from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
 from kvstore.launchers.process_group import node_name
@@ -49,7 +50,7 @@ class _Sharing:
     updates: bool = False
     released: bool = False
     """The store still has the optimizer of a `LocalSteps` that was closed."""
-    hierarchy: Hierarchy | None = None
+    hierarchy: TensorHierarchy | None = None
     knows_machines: bool = False
 
 
@@ -94,8 +95,12 @@ class BindingKeys:
         """The keys that sum sparse gradients, by parameter. No pattern of `compress` matches them."""
         self._definitions: Counter[str] = Counter()
         if hierarchical and isinstance(store, DistStore) and not self._sharing.knows_machines:
-            self._sharing.hierarchy, self._sharing.knows_machines = find_hierarchy(store, node_name()), True
+            if (peers := find_peers(store, node_name())) is not None:
+                self._sharing.hierarchy = TensorHierarchy(store, peers)
+            self._sharing.knows_machines = True
         self._hierarchy = self._sharing.hierarchy if hierarchical else None
+        self._uses_nccl: bool | None = None
+        """Whether the sums within the machine are made on its GPUs. The first dense tensors decide."""
 
     @property
     def failed(self) -> bool:
@@ -141,8 +146,6 @@ class BindingKeys:
         for name in tensors:
             self._row_keys.pop(name, None)
         self.store.mark_averaged(*map(self._key, tensors))  # servers make up for lost workers' share
-        if self._hierarchy is not None:
-            self._hierarchy.assign({self._key(name): t.numel() for name, t in tensors.items() if name not in sparse})
         if not self._sharing.updates:
             tables = {name: tensor for name, tensor in tensors.items() if name in sparse}
             broadcast_tensors(self.store, {name: t for name, t in tensors.items() if name not in tables}, self.prefix)
@@ -152,6 +155,11 @@ class BindingKeys:
             outs = [tensor.detach() for tensor in tensors.values()]
             values = [RowSparse.from_dense(t) if name in sparse else t for name, t in zip(tensors, outs, strict=True)]
             self.store.broadcast([self.prefix + name for name in tensors], values, out=outs)
+        dense = {self._key(name): tensor for name, tensor in tensors.items() if name not in sparse}
+        if self._hierarchy is not None and dense:
+            self._hierarchy.assign({key: tensor.numel() for key, tensor in dense.items()})
+            if self._uses_nccl is None:
+                self._uses_nccl = self._hierarchy.connect_gpus([*dense.values()])
 
     def define_rows(self, tables: Mapping[str, Tensor]) -> None:
         """Make keys that sum the sparse gradients of these parameters. No values are sent."""
@@ -240,7 +248,7 @@ class BindingKeys:
                 outs = [*outs, torch.from_numpy(flags.table)]
         try:
             if outs is not None and isinstance(self.store, DistStore):
-                handle = all_reduce(self.store, self._hierarchy, pushed, dict(zip(pushed, outs, strict=True)), priority)
+                handle = self._all_reduce(pushed, dict(zip(pushed, outs, strict=True)), priority)
             else:
                 handle = self.store.pushpull_async([*pushed], [*pushed.values()], out=outs, priority=priority)
         except KVStoreError as error:
@@ -249,6 +257,16 @@ class BindingKeys:
             raise
         handle.observe(self._note_failure)
         return handle
+
+    def _all_reduce(self, values: Mapping[Key, Tensor], outs: Mapping[Key, Tensor], priority: int) -> Handle:
+        def start(targets: dict[Key, Tensor]) -> Handle:
+            return self.store.pushpull_async([*values], [*values.values()], [*targets.values()], priority)
+
+        if self._hierarchy is None:
+            return through_host(outs, start)
+        if self._uses_nccl:
+            return self._hierarchy.all_reduce_on_gpus(values, outs, priority)
+        return self._hierarchy.all_reduce_on_host(values, outs, priority)
 
     def leave_out(self, names: Sequence[str], reason: str, flags: Piggyback | None) -> Handle:
         """Report that this rank sends no gradients for `names` and no `flags`, so that every rank skips the step.
@@ -264,7 +282,9 @@ class BindingKeys:
             if flags is not None:
                 keys.append(flags.key)
             handle.fail(self.store.leave_out(keys, reason))
-            if self._hierarchy is not None:
+            if self._hierarchy is not None and self._uses_nccl:
+                self._hierarchy.leave_out_on_gpus(keys)
+            elif self._hierarchy is not None:
                 self._hierarchy.leave_out(keys)
         return handle
 

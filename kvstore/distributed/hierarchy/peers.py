@@ -19,7 +19,7 @@ import threading
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from queue import SimpleQueue
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -55,7 +55,7 @@ class Peers:
     """
 
     def __init__(self, rank: int, outgoing: dict[int, socket.socket], incoming: dict[int, socket.socket]) -> None:
-        self.ranks = sorted([rank, *outgoing])
+        self.ranks, self.others = sorted([rank, *outgoing]), sorted(outgoing)
         self._outgoing, self._incoming = outgoing, incoming
         self._changed = threading.Condition()
         self.changes = 0
@@ -150,6 +150,37 @@ class Peers:
         with self._changed:
             self._inbox[peer, header.key][header.round] = Message(data, header.failure)
             self.notify()
+
+
+class Topic:
+    """Small messages of the type `kind`, which each worker sends to all of its peers, and which arrive in order."""
+
+    def __init__(self, peers: Peers, name: str, kind: Any) -> None:
+        self._peers = peers
+        self._key = f"\0{name}"  # like no key of a parameter
+        self._decoder = msgspec.msgpack.Decoder(kind)
+        self._sent = 0
+        self._received: Counter[int] = Counter()
+        self._next: dict[int, NDArray] = {}
+
+    def send(self, message: Any) -> None:
+        data = np.frombuffer(msgspec.msgpack.encode(message), np.uint8)
+        for peer in self._peers.others:
+            self._peers.send(peer, self._key, self._sent, data)
+        self._sent += 1
+
+    def has_next(self, peer: int) -> bool:
+        if peer not in self._next:
+            data = self._peers.take(peer, self._key, self._received[peer]).data
+            if data is None:
+                return False
+            self._next[peer] = data
+            self._received[peer] += 1
+        return True
+
+    def receive(self, peer: int) -> Any:
+        """Return the peer's next message, or None if it has not arrived."""
+        return self._decoder.decode(self._next.pop(peer).data) if self.has_next(peer) else None
 
 
 def connect(group: Group, job: str, machine: str, timeout: float) -> Peers | None:

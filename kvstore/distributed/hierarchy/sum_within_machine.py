@@ -1,7 +1,7 @@
 """Sums gradients within a machine, so that each key crosses the link to the servers once per machine.
 
-This serves `DistributedOptimizer`, `Trainer` and `comm_hook`, which need no process group. `codec_hook` has one, and
-sums on the device (`bindings/torch/ddp/machine.py`).
+This serves `DistributedOptimizer`, `Trainer` and `comm_hook`, which need no process group. If they have one with NCCL,
+a subclass moves the arrays between the GPUs instead of through sockets (`bindings/torch/hierarchy/`).
 
 Each key has one owner on each machine. Say that ranks 0 and 1 share a machine, and that rank 0 owns key 'w':
 
@@ -39,6 +39,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Mapping
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -67,7 +68,7 @@ Steps: TypeAlias = Generator[set[int], None, None]
 """Yields whenever it has to wait: for these peers, or with an empty set for the store, which has its own deadlines."""
 
 
-def find_hierarchy(store: DistStore, machine: str) -> Hierarchy | None:
+def find_peers(store: DistStore, machine: str) -> Peers | None:
     """Connect the workers that pass the same `machine` on this host. Every worker calls it at the same point.
 
     Return None if this worker is to exchange its own gradients: it is alone on its machine, the job has only one
@@ -78,10 +79,7 @@ def find_hierarchy(store: DistStore, machine: str) -> Hierarchy | None:
     if store.replaces:
         _warn_if_machine_is_shared(store)
         return None
-    peers = connect(store.group, store.job_id, machine, store.timeout)
-    if peers is None:
-        return None
-    return Hierarchy(store, peers)
+    return connect(store.group, store.job_id, machine, store.timeout)
 
 
 def _warn_if_machine_is_shared(store: DistStore) -> None:
@@ -103,7 +101,7 @@ class Hierarchy:
         self._store: DistStore = weakref.proxy(store)
         self._rank, self._peers = store.rank, peers
         weakref.finalize(store, peers.close, os.getpid()).atexit = False
-        self._others = [rank for rank in peers.ranks if rank != store.rank]
+        self._others = peers.others
         self._owners: dict[Key, int] = {}
         self._owned_elements = dict.fromkeys(peers.ranks, 0)
         self._rounds: Counter[Key] = Counter()
@@ -136,12 +134,7 @@ class Hierarchy:
 
     def all_reduce(self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place) -> Handle:
         """Like `pushpull_async`. Values of keys that it `covers`, and all outs, must be in host memory."""
-        reduction = Reduction(self)
-        reduction.steps = self._reduce(values, outs, priority, place, reduction.parts)
-        with held(), self._lock:
-            self._running.append(reduction)
-            self.advance()
-        return reduction
+        return self._start(partial(self._reduce, values, outs, priority, place))
 
     def leave_out(self, keys: Iterable[Key]) -> None:
         """End the owners' wait for this worker, which has aborted the next round of these keys."""
@@ -166,7 +159,7 @@ class Hierarchy:
             while True:
                 changes = self._peers.changes
                 self._peers.disconnect(set(self._others).difference(store.original_workers))
-                self.advance()
+                self._advance_while_waiting()
                 now = time.monotonic()
                 if reduction.done() or now >= end:
                     return
@@ -182,6 +175,17 @@ class Hierarchy:
         with held(), self._lock:
             reduction.steps.close()
             reduction.fail(error)
+
+    def _start(self, steps: Callable[[list[Handle]], Steps]) -> Reduction:
+        reduction = Reduction(self)
+        reduction.steps = steps(reduction.parts)
+        with held(), self._lock:
+            self._running.append(reduction)
+            self.advance()
+        return reduction
+
+    def _advance_while_waiting(self) -> None:
+        self.advance()
 
     def _warn_once(self, text: str, gone: set[int]) -> None:
         """Of the machine's ranks that are not `gone`, only the lowest warns."""
@@ -206,21 +210,36 @@ class Hierarchy:
             rank=self._rank,
         )
 
+    def _pushpull(
+        self, parts: list[Handle], priority: int, pushed: Mapping[Key, Any], targets: list[Any] | None
+    ) -> Handle:
+        """Start a call of the store, and add it to `parts`."""
+        try:
+            part = self._store.pushpull_async([*pushed], [*pushed.values()], targets, priority)
+        except Exception as error:  # raised at the end, since the peers need the other steps
+            part = Handle("pushpull")
+            part.fail(error)
+        part.add_done_callback(lambda _: self._peers.notify())
+        parts.append(part)
+        return part
+
+    def _pull(self, parts: list[Handle], priority: int, targets: Mapping[Key, Any]) -> Steps:
+        """Pull results that no owner passes on. The servers still have them: the next round waits for this worker."""
+        pull = self._store.pull_async([*targets], [*targets.values()], priority)
+        pull.add_done_callback(lambda _: self._peers.notify())
+        parts.append(pull)
+        yield from until_done([pull])
+
+    def _leave_out_unsummed(self, owned: Iterable[Key]) -> None:
+        """Abort the round of keys that this worker will not push, so that the other workers need not wait."""
+        with contextlib.suppress(KVStoreError, ReferenceError):  # the store is closed, or freed
+            self._store.leave_out([*owned], "was interrupted while it summed the gradients of its machine")
+
     def _reduce(
         self, values: Mapping[Key, Any], outs: Mapping[Key, Any], priority: int, place: Place, parts: list[Handle]
     ) -> Steps:
         """The steps of one call. `parts` collects the calls of the store that it makes."""
-
-        def start(pushed: Mapping[Key, Any], targets: list[Any] | None) -> Handle:
-            try:
-                part = self._store.pushpull_async([*pushed], [*pushed.values()], targets, priority)
-            except Exception as error:  # raised at the end, since the peers need the other steps
-                part = Handle("pushpull")
-                part.fail(error)
-            part.add_done_callback(lambda _: self._peers.notify())
-            parts.append(part)
-            return part
-
+        start = partial(self._pushpull, parts, priority)
         gone = self._peers.ended()  # now, since a peer may finish the training before this call ends
         arrays = {key: host_view(value, key) for key, value in values.items() if self.covers(key)}
         self._store.fingerprint_gradients(arrays)
@@ -233,15 +252,13 @@ class Hierarchy:
             if foreign:
                 start(foreign, None)
             for key, empty in foreign.items():
-                self._peers.send(self._owners[key], key, rounds[key], _with_residual(empty))
+                self._peers.send(self._owners[key], key, rounds[key], with_residual(empty.array, empty.residual))
             direct = {key: value for key, value in values.items() if key not in arrays}
             if direct:
                 start(direct, [outs[key] for key in direct])
             if owned:
                 yield from self._reduce_owned(owned, rounds, totals, start, place)
-            while not all(part.done() for part in parts):
-                yield set()
-            _raise_worst(parts)
+            yield from until_done(parts)
             totals |= yield from self._results({key: arrays[key] for key in foreign}, rounds, priority, parts)
         except GeneratorExit:
             for part in parts:
@@ -264,9 +281,8 @@ class Hierarchy:
         """Sum these keys, exchange them with the servers into `totals`, and queue the results for the peers."""
         try:
             yield from self._until_received([(peer, key, rounds[key]) for key in owned for peer in self._others])
-        except GeneratorExit:  # the other workers need not wait
-            with contextlib.suppress(KVStoreError, ReferenceError):  # the store is closed, or freed
-                self._store.leave_out([*owned], "was interrupted while it summed the gradients of its machine")
+        except GeneratorExit:
+            self._leave_out_unsummed(owned)
             raise
         pushed = {key: self._sum(key, rounds[key], array) for key, array in owned.items()}
         totals |= {key: total.array for key, total in pushed.items()}
@@ -306,13 +322,8 @@ class Hierarchy:
                 pulled[key] = np.empty(gradient.shape, gradient.dtype)
             else:
                 results[key] = data.view(gradient.dtype)
-        if pulled:  # the servers still have this round's values, since the next round waits for this worker
-            pull = self._store.pull_async([*pulled], [*pulled.values()], priority)
-            pull.add_done_callback(lambda _: self._peers.notify())
-            parts.append(pull)
-            while not pull.done():
-                yield set()
-            _raise_worst([pull])
+        if pulled:
+            yield from self._pull(parts, priority, pulled)
         return results | pulled
 
     def _until_received(self, messages: list[tuple[int, Key, int]]) -> Steps:
@@ -391,12 +402,11 @@ class Reduction(Handle):
             self._hierarchy.cancel(self, KVStoreError(f"{self.what} was interrupted"))
 
 
-def _with_residual(empty: MachineSum) -> NDArray:
+def with_residual(gradient: NDArray, residual: NDArray | None) -> NDArray:
     """Add the error feedback that this worker has from a checkpoint in which keys had other owners, or none."""
-    gradient: NDArray = empty.array
-    if empty.residual is None:
+    if residual is None:
         return gradient
-    total: NDArray = saturated(gradient.reshape(-1) + empty.residual, gradient.dtype)
+    total: NDArray = saturated(gradient.reshape(-1) + residual, gradient.dtype)
     return total
 
 
@@ -408,7 +418,9 @@ def _error_of(handle: Handle) -> Exception | None:
     return None
 
 
-def _raise_worst(parts: Iterable[Handle]) -> None:
-    """Raise an error that ends the job if there is one, else that of an aborted round."""
+def until_done(parts: list[Handle]) -> Steps:
+    """Wait for calls of the store. Raise an error that ends the job if there is one, else that of an aborted round."""
+    while not all(part.done() for part in parts):
+        yield set()
     if failed := [part for part in parts if not part.succeeded()]:
         min(failed, key=lambda part: getattr(_error_of(part), "round", None) is not None)._outcome()

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.distributed.hierarchy import peers
-from kvstore.distributed.hierarchy.sum_within_machine import find_hierarchy
+from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_peers
 from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError
 from kvstore.launchers.ray import Services
@@ -35,7 +35,8 @@ class Worker:
             store.set_gradient_compression(compression)
         store.mark_averaged(*self.keys)
         store.init([*self.keys], [np.zeros(SIZE, np.float32) for _ in self.keys])
-        self.hierarchy = find_hierarchy(store, machines[store.rank])
+        found = find_peers(store, machines[store.rank])
+        self.hierarchy = None if found is None else Hierarchy(store, found)
         if self.hierarchy is not None:
             self.hierarchy.assign(dict.fromkeys(self.keys, SIZE))
             self.peers = self.hierarchy._peers
@@ -217,10 +218,10 @@ def test_a_replacement_warns_if_it_shares_a_machine(make_job, monkeypatch, caplo
     job.parallel(train)
     job.stores[1] = DistStore("dist_sync", replace(job.config, worker_id=1))
     hosts = job.stores[1].hosts_of_workers()
-    assert hosts.keys() == {0, 1, 2} and find_hierarchy(job.stores[1], "a") is None
+    assert hosts.keys() == {0, 1, 2} and find_peers(job.stores[1], "a") is None
     assert REMEDY not in caplog.text, "all workers share one host"
     monkeypatch.setattr(job.stores[1], "hosts_of_workers", lambda: {0: "a", 1: host, 2: "b"})
-    assert find_hierarchy(job.stores[1], host) is None
+    assert find_peers(job.stores[1], host) is None
     assert caplog.text.count("rank 1 has joined the running job") == caplog.text.count(REMEDY) == warnings
 
 

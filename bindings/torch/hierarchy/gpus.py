@@ -1,0 +1,144 @@
+"""Sums and broadcasts tensors among the GPUs of a machine, with NCCL.
+
+Only a program that has initialized a process group with NCCL gets it. A broken NCCL hangs or ends the process, as
+with too little shared memory in a container, and that must not happen to a program that never asked for it. The
+communicator is a new one, which only borrows that group's store and timeout. So the group may span the job or the
+machine, and its ranks need not be the store's.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, zip_longest
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from kvstore.compression.batched import batch
+from kvstore.compression.kernels.torch.tensors import joined
+from torch import Tensor
+
+
+def find_obstacle(
+    tensors: Sequence[Tensor], name: str, rank: int, ranks: Sequence[int], all_gather: Callable[[Any], list[Any]]
+) -> str | None:
+    """Return why the workers of a machine cannot sum these parameters' gradients with NCCL, or None if they can.
+
+    They all call it, and get the same answer. `name` is that of their `Gpus`.
+    """
+    gpu = None
+    if all(tensor.is_cuda for tensor in tensors):
+        gpu = str(torch.cuda.get_device_properties(tensors[0].device).uuid)
+    has_nccl = dist.is_available() and dist.is_initialized() and "cuda:nccl" in dist.get_backend_config().split(",")
+    if has_nccl:
+        _store(name).set(f"rank {rank}", "")
+    gpus, with_nccl = zip(*all_gather([gpu, has_nccl]), strict=True)
+    if not all(with_nccl):
+        return "they have no process group with NCCL: call torch.distributed.init_process_group('nccl') first"
+    if None in gpus:
+        return "some of their parameters are not on a GPU"
+    if len(set(gpus)) < len(gpus):
+        return "some of them share a GPU"
+    if not all(all_gather(_store(name).check([f"rank {other}" for other in ranks]))):
+        return "they are in different process groups"
+    return None
+
+
+class Gpus:
+    """The GPUs of the workers `ranks`, which all make the same calls. These use the current stream, and do not wait.
+
+    Tensors are sent in slabs, so the scratch memory does not grow with the model.
+    """
+
+    def __init__(self, name: str, rank: int, ranks: Sequence[int], device: torch.device) -> None:
+        # `ddp` imports this package, for `comm_hook`.
+        from kvstore.bindings.torch.ddp.channel import timeout_of
+        from kvstore.bindings.torch.ddp.connect import nccl_channel
+
+        self.device = device
+        self._rank, self._ranks = rank, ranks
+        timeout = timeout_of(dist.group.WORLD, device)
+        self._channel = nccl_channel(_store(name), ranks.index(rank), ranks, device, timeout)
+
+    def reduce(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> list[Tensor | None]:
+        """Return each tensor's sum over the workers on its owner, and None on the others.
+
+        The sums have the bits of those in host memory: they are added in rank order, in at least float32.
+        """
+        sums: list[Tensor | None] = [None] * len(tensors)
+        for dtype, shares in self._shares(tensors, owners).items():
+            own = shares[self._rank]
+            sizes = [tensors[place].numel() for place in own]
+            totals = torch.empty(sum(sizes), dtype=dtype, device=self.device)
+            for place, total in zip(own, totals.split(sizes), strict=True):
+                sums[place] = total.view(tensors[place].shape)
+            elements, done = max(batch.SLAB // len(self._ranks), 1), 0
+            slabs = [_slabs([tensors[place] for place in share], self.device, elements) for share in shares.values()]
+            for parts in zip_longest(*slabs, fillvalue=[]):
+                first, *others = self._all_to_all(parts)
+                if len(first):
+                    total = first.to(torch.promote_types(dtype, torch.float32))
+                    for other in others:
+                        total += other
+                    totals[done : done + len(total)] = total
+                    done += len(total)
+        return sums
+
+    def broadcast(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> None:
+        """Overwrite each tensor with its owner's."""
+        dense = [tensor.to(self.device).contiguous() for tensor in tensors]  # as a rule, these are no copies
+        for shares in self._shares(tensors, owners).values():
+            for owner, share in shares.items():
+                for parts in _slabs([dense[place] for place in share], self.device, batch.SLAB):
+                    self._broadcast_slab(parts, owner)
+        for tensor, received in zip(tensors, dense, strict=True):
+            if received is not tensor:
+                tensor.copy_(received)
+
+    def _shares(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> dict[torch.dtype, dict[int, list[int]]]:
+        """Return the places of the tensors, by dtype and owner."""
+        shares: dict[torch.dtype, dict[int, list[int]]] = defaultdict(lambda: {rank: [] for rank in self._ranks})
+        for place, (tensor, owner) in enumerate(zip(tensors, owners, strict=True)):
+            shares[tensor.dtype][owner].append(place)
+        return shares
+
+    def _all_to_all(self, parts: Sequence[list[Tensor]]) -> Sequence[Tensor]:
+        """Send each worker its parts. Return each worker's for this one, as one tensor."""
+        sent = joined([*chain(*parts)])
+        sizes = [sum(part.nbytes for part in share) for share in parts]
+        receiving = [sizes[self._channel.rank]] * len(sizes)
+        received = self._channel.all_to_all(sent.view(torch.uint8), sizes, receiving)()
+        each: Sequence[Tensor] = received.view(sent.dtype).split([size // sent.itemsize for size in receiving])
+        return each
+
+    def _broadcast_slab(self, parts: list[Tensor], owner: int) -> None:
+        sizes = [len(part) for part in parts]
+        is_in_place = owner == self._rank or len(parts) == 1
+        slab = joined(parts) if is_in_place else parts[0].new_empty(sum(sizes))
+        options = dist.BroadcastOptions()
+        options.rootRank = self._ranks.index(owner)
+        self._channel.backend.broadcast([slab], options).wait()
+        if not is_in_place:
+            torch._foreach_copy_(parts, slab.split(sizes))
+
+
+def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> Iterator[list[Tensor]]:
+    """Yield flat parts of the tensors, so many elements at a time. They are views wherever that is possible."""
+    parts: list[Tensor] = []
+    room = elements
+    for tensor in tensors:
+        rest = tensor.to(device).contiguous().view(-1)
+        while len(rest):
+            part, rest = rest[:room], rest[room:]
+            parts.append(part)
+            room -= len(part)
+            if not room:
+                yield parts
+                parts, room = [], elements
+    if parts:
+        yield parts
+
+
+def _store(name: str) -> Any:
+    return dist.PrefixStore(f"gradkv/{name}/", dist.distributed_c10d._get_default_store())

@@ -1,0 +1,146 @@
+"""Lets the workers of a machine make the same NCCL calls in the same order, whatever the order of their gradients.
+
+A worker *offers* what it is ready to transfer. In a *meeting* all workers of the machine send each other their offers,
+over the sockets, and then transfer what all of them have offered:
+
+    rank 0                                rank 1
+    offers a, b  ──────────────────────▶
+                 ◀──────────────────────  offers b, c
+    votes yes    ◀─────────────────────▶  votes yes
+    transfers b                           transfers b
+
+An NCCL call cannot be taken back, but a worker must be able to stop waiting for the others: to go on with backward, or
+after Ctrl-C. So it votes yes once it has everybody's offers, and no if it leaves earlier. No worker is ever alone in an
+NCCL call, unless a peer dies after its vote. A worker that will not make an offer *withdraws*, which ends the others'.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple, TypeAlias
+
+import msgspec
+
+from kvstore.shared_types import Key
+
+
+class Offer(NamedTuple):
+    """One `stage` of one round of a key."""
+
+    stage: str
+    key: Key
+    round: int
+
+
+class Offers(msgspec.Struct, tag=True):
+    meeting: int
+    offers: list[Offer]
+
+
+class Vote(msgspec.Struct, tag=True):
+    meeting: int
+    yes: bool
+
+
+class Withdrawal(msgspec.Struct, tag=True):
+    """The sender makes no more offers for these rounds of these keys, or for earlier ones."""
+
+    rounds: list[tuple[Key, int]]
+
+
+Notice: TypeAlias = Offers | Vote | Withdrawal
+
+
+class Meetings:
+    """One worker's part, as a state machine. The caller sends the notices in `outbox` to every peer, in order."""
+
+    def __init__(self, rank: int, ranks: Collection[int]) -> None:
+        self.outbox: list[Notice] = []
+        self._rank, self._ranks = rank, set(ranks)
+        self._own: dict[Offer, None] = {}
+        self._discussed: set[Offer] = set()
+        """This worker's offers in the last meeting that took place. They are no reason to open another."""
+        self._withdrawn: dict[Key, int] = {}
+        self._meeting = 0
+        self._offers: defaultdict[int, dict[int, list[Offer]]] = defaultdict(dict)
+        self._votes: defaultdict[int, dict[int, bool]] = defaultdict(dict)
+        """Both by meeting and rank."""
+
+    def offer(self, offers: Iterable[Offer]) -> None:
+        self._own |= {offer: None for offer in offers if offer.round > self._withdrawn.get(offer.key, 0)}
+
+    def is_pending(self, offer: Offer) -> bool:
+        """Whether an offer of this worker has been neither transferred, nor withdrawn by any worker."""
+        return offer in self._own
+
+    def withdraw(self, rounds: Mapping[Key, int]) -> None:
+        """Give up these rounds of these keys. A worker that `is_committed` must not."""
+        self.leave()
+        self._send(Withdrawal(list(rounds.items())))
+
+    @property
+    def is_due(self) -> bool:
+        """Whether to `join`: this worker has new offers, or has any and a peer is waiting."""
+        waiting = self._offers[self._meeting]
+        if not self._own or self._rank in waiting:
+            return False
+        return bool(waiting) or not self._discussed.issuperset(self._own)
+
+    @property
+    def is_committed(self) -> bool:
+        """Whether this worker has voted yes. It must then stay until the other votes are there, which follow soon."""
+        return self._rank in self._votes[self._meeting]
+
+    def absent(self) -> set[int]:
+        """Return the peers whose offers are missing, or once this worker has voted, whose votes are."""
+        heard = self._votes if self.is_committed else self._offers
+        return self._ranks - {self._rank, *heard[self._meeting]}
+
+    def join(self) -> None:
+        self._send(Offers(self._meeting, list(self._own)))
+
+    def leave(self) -> None:
+        """Stop waiting for the meeting, if this worker does."""
+        if self._rank in self._offers[self._meeting] and not self.is_committed:
+            self._send(Vote(self._meeting, yes=False))
+
+    def conclude(self) -> list[Offer] | None:
+        """Vote, if everybody has joined. Once all have voted yes, return what all must transfer now, in order."""
+        offers = self._offers[self._meeting]
+        if offers.keys() == self._ranks and not self.is_committed:
+            self._send(Vote(self._meeting, yes=True))
+        if self._votes[self._meeting].keys() != self._ranks:
+            return None
+        everywhere = set.intersection(*map(set, offers.values()))
+        self._own = {offer: None for offer in self._own if offer not in everywhere}
+        self._discussed = set(offers[self._rank])
+        self._next_meeting()
+        return [offer for offer in offers[min(offers)] if offer in everywhere]
+
+    def receive(self, rank: int, notice: Notice) -> None:
+        if isinstance(notice, Withdrawal):
+            self._withdrawn |= {key: max(round, self._withdrawn.get(key, 0)) for key, round in notice.rounds}
+            offers, self._own = self._own, {}
+            self.offer(offers)
+        elif notice.meeting < self._meeting:  # a third worker has left it
+            return
+        elif isinstance(notice, Offers):
+            self._offers[notice.meeting][rank] = notice.offers
+        else:
+            self._votes[notice.meeting][rank] = notice.yes
+            if not all(self._votes[self._meeting].values()):
+                self._next_meeting()
+
+    def _send(self, notice: Notice) -> None:
+        self.outbox.append(notice)
+        self.receive(self._rank, notice)
+
+    def _next_meeting(self) -> None:
+        """Go on to the first later meeting that nobody has left."""
+        while True:
+            self._offers.pop(self._meeting, None)
+            self._votes.pop(self._meeting, None)
+            self._meeting += 1
+            if all(self._votes[self._meeting].values()):
+                return
