@@ -32,21 +32,18 @@ def check(obstacle, devices=("cuda", "cuda")):
     assert [obstacle in reason for reason in reasons] == [True] * (kv.rank == 0 and obstacle is not None), reasons
 
 
-def init_process_group(name, rank, size):
-    dist.init_process_group("nccl", init_method=f"file://{sys.argv[1]}/{name}", rank=rank, world_size=size)
-
-
 check("no process group with NCCL")
-init_process_group(f"alone {kv.rank}", 0, 1)
+dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
 check("different process groups")
 dist.destroy_process_group()
 
-init_process_group(f"machine {kv.rank // 2}", kv.rank % 2, 2 if kv.rank < 2 else 1)
+if kv.rank < 2:
+    dist.init_process_group("nccl", f"tcp://127.0.0.1:{sys.argv[1]}", rank=kv.local_rank, world_size=2)
 check("not on a GPU", ("cuda", "cpu"))
 with mock.patch.object(torch.cuda, "get_device_properties", return_value=mock.Mock(uuid="the same")):
     check("share a GPU")
 with mock.patch.object(kv._member, "min_workers", 1):
     check("outlives a lost worker")
 check(None)
+kv.barrier()
 kv.close()
-dist.destroy_process_group()

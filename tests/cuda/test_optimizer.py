@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from tests.bindings.frameworks.ranks import free_port
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.cuda.machines import under_torchrun, visible_devices
 from tests.scripts.test_examples import run_program
@@ -23,7 +24,7 @@ def test_with_nccl(scenario, request, preloaded):
     assert_passes(request, JOB, start, processes=4)
 
 
-def test_under_launch_a_process_group_on_each_machine_turns_nccl_on(preloaded, tmp_path):
+def test_under_launch_a_process_group_on_each_machine_turns_nccl_on(preloaded):
     line = "gradkv launch -n 3 --gpus-per-worker 1 -- python train.py"
     with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=",".join(visible_devices(3, 1))):
-        run_program(line, JOB.with_name("optimizer_launched.py"), preloaded, str(tmp_path))
+        run_program(line, JOB.with_name("optimizer_launched.py"), preloaded, str(free_port()))
