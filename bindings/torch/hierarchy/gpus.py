@@ -32,7 +32,7 @@ def find_obstacle(
         gpu = str(torch.cuda.get_device_properties(tensors[0].device).uuid)
     has_nccl = dist.is_available() and dist.is_initialized() and "cuda:nccl" in dist.get_backend_config().split(",")
     if has_nccl:
-        _store(name).set(f"rank {rank}", "")
+        _store(name).add(f"rank {rank}", 1)  # unlike `set`, it returns only once the store has the entry
     gpus, with_nccl = zip(*all_gather([gpu, has_nccl]), strict=True)
     if not all(with_nccl):
         return "they have no process group with NCCL: call torch.distributed.init_process_group('nccl') first"

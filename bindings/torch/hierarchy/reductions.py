@@ -80,6 +80,7 @@ class TensorHierarchy(Hierarchy):
     def connect_gpus(self, tensors: Sequence[Tensor]) -> bool:
         """Return whether NCCL can sum the gradients of these parameters. All workers of the machine call it."""
         name, ranks = f"{self._store.job_id}/sums/{self._peers.ranks[0]}", self._peers.ranks
+        obstacle: str | None
         if self._store.checkpoints.workers_replaceable:
             obstacle = "this job outlives a lost worker, as with --min-workers or --max-restarts, which NCCL does not"
         else:
