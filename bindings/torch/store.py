@@ -240,6 +240,8 @@ class BindingKeys:
         self, values: Mapping[str, Any], outs: list[Tensor] | None, priority: int, flags: Piggyback | None
     ) -> Handle:
         if self._failure is not None and self.failed:
+            if outs is not None:
+                self._release_machine([self._key(name) for name in values])
             raise self._failure.fresh()
         pushed: dict[Key, Any] = {self._key(name): value for name, value in values.items()}
         if flags is not None:
@@ -282,11 +284,15 @@ class BindingKeys:
             if flags is not None:
                 keys.append(flags.key)
             handle.fail(self.store.leave_out(keys, reason))
-            if self._hierarchy is not None and self._uses_nccl:
-                self._hierarchy.leave_out_on_gpus(keys)
-            elif self._hierarchy is not None:
-                self._hierarchy.leave_out(keys)
+            self._release_machine(keys)
         return handle
+
+    def _release_machine(self, keys: Sequence[Key]) -> None:
+        """End the wait of this machine's other workers for gradients that this one will not send."""
+        if self._hierarchy is not None and self._uses_nccl:
+            self._hierarchy.leave_out_on_gpus(keys)
+        elif self._hierarchy is not None:
+            self._hierarchy.leave_out(keys)
 
     def _note_failure(self, handle: Handle) -> None:
         try:

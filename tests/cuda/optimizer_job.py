@@ -269,14 +269,16 @@ def check_the_stream_sanitizer_finds_no_race():
 
 
 def check_a_lost_worker_is_named_on_its_machine_and_on_others():
-    """This ends the store's job, so it comes last."""
+    """Rank 2 knows before its step, and sends nothing that rank 3 could sum. This ends the job, so it comes last."""
     run = Run()
     kv.barrier()
     if RANK == 1:
         kv._leave(failed=True)
-    else:
-        with pytest.raises(kvstore.PeerLostError, match="worker 1"):
-            run.train([0])
+        return
+    if RANK == 2:
+        run.keys._failure = kvstore.PeerLostError("worker 1 was lost")
+    with pytest.raises(kvstore.PeerLostError, match="worker 1"):
+        run.train([0])
 
 
 torch.cuda.set_device(DEVICE)

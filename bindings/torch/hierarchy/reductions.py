@@ -153,11 +153,11 @@ class TensorHierarchy(Hierarchy):
         """`outs` has the keys that the machine sums. Each worker exchanges the others itself, into `direct`."""
         start = partial(self._pushpull, parts, priority)
         gradients = {key: values[key] for key in outs}
-        self._store.fingerprint_gradients(gradients)
         rounds = self._next_rounds([*outs])
         owned = [key for key in outs if self._owners[key] == self._rank]
         unpushed = owned
         try:
+            self._store.fingerprint_gradients(gradients)
             foreign = {key: MachineSum(gradients[key], 0) for key in outs if self._owners[key] != self._rank}
             if foreign:
                 start(foreign, None)
