@@ -152,12 +152,18 @@ class _Connector:
 
     def _nccl(self, ranks: Sequence[int]) -> Channel:
         if self._group not in _NCCL or _NCCL[self._group].backend is None:
-            options = dist.ProcessGroupNCCL.Options()
-            options._timeout = self._timeout
-            backend = dist.ProcessGroupNCCL(*self._place("sums", ranks), options)
-            _NCCL[self._group] = Channel(backend, self._device, ranks)
-            AtExit(partial(_abort_at_exit, _NCCL[self._group]))
+            store, rank, _ = self._place("sums", ranks)
+            _NCCL[self._group] = nccl_channel(store, rank, ranks, self._device, self._timeout)
         return _NCCL[self._group]
+
+
+def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta) -> Channel:
+    """Return a channel with a new communicator, which lasts until the process exits. `rank` is an index of `ranks`."""
+    options = dist.ProcessGroupNCCL.Options()
+    options._timeout = timeout
+    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), options), device, ranks)
+    AtExit(partial(_abort_at_exit, channel))
+    return channel
 
 
 def _abort_at_exit(channel: Channel, failed: bool) -> None:
