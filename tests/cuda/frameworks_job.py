@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from tests.bindings.frameworks.searches import searches_forbidden
-from tests.cuda.process import IS_LAUNCHED, LOCAL_RANK, MACHINE, use_only_nccl_variables
+from tests.cuda.process import IS_LAUNCHED, LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
 
 SYNC_EVERY, SAVED_AT, STEPS, BATCH = 3, 4, 8, 8
 """An epoch has `SAVED_AT` steps."""
@@ -172,6 +172,7 @@ def with_lightning(run):
 
 def main(folder, framework, *cases):
     use_only_nccl_variables()
+    encode_on_the_device()
     warnings.simplefilter("ignore")
     logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
     train = {"trainer": with_trainer, "accelerate": with_accelerate, "lightning": with_lightning}[framework]

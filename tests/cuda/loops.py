@@ -18,6 +18,7 @@ from kvstore.bindings.torch import LocalSteps, codec_hook
 from kvstore.compression.kernels import choose
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.bindings.torch.local_steps.sharded_replicas import whole
+from tests.cuda.process import encode_on_the_device
 from tests.cuda.sanitizer import Sanitizer
 
 FOLDER = Path(sys.argv[1])
@@ -183,13 +184,9 @@ def train_and_resume_with_local_steps(name, start, in_one_file=False, **settings
 
 
 def begin():
-    """Have tensors encoded on their device, as they are by default, and return this process's sanitizer.
-
-    The tests' launchers choose NumPy's kernels, since numba's take seconds to load. The host keeps those.
-    """
+    """Have tensors encoded on their device, as they are by default, and return this process's sanitizer."""
     gc.set_threshold(50_000)
-    choose.host_folder()
-    choose._chosen = lambda: "auto"
+    encode_on_the_device()
     assert choose.encodes_on_device(torch.empty(0, device=DEVICE))
     return Sanitizer()
 

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from kvstore.bindings.torch import LocalSteps, codec_hook
 from kvstore.bindings.torch.ddp.channel import sending_device
 from tests.bindings.frameworks.scenarios import run_scenarios
-from tests.cuda.process import LOCAL_RANK, MACHINE, use_only_nccl_variables
+from tests.cuda.process import LOCAL_RANK, MACHINE, encode_on_the_device, use_only_nccl_variables
 
 FOLDER, GPU, NUMBER = Path(sys.argv[1]), torch.device("cuda", LOCAL_RANK), 2 * MACHINE + LOCAL_RANK
 SAVED_AT, STEPS = 3, 5
@@ -171,5 +171,6 @@ def check_a_model_that_is_moved_to_the_gpu_later():
 
 
 use_only_nccl_variables()
+encode_on_the_device()
 dist.init_process_group("nccl")
 run_scenarios(globals())

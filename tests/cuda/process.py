@@ -2,7 +2,7 @@
 
 import os
 
-from kvstore.network import addresses
+from kvstore.compression.kernels import choose
 
 IS_LAUNCHED = "DMLC_WORKER_ID" in os.environ
 MACHINE = int(os.environ["DMLC_WORKER_ID" if IS_LAUNCHED else "GROUP_RANK"])
@@ -13,4 +13,9 @@ def use_only_nccl_variables():
     """Users of GPUs do not configure gloo, and checkpoints are then gathered by NCCL. All stays on loopback."""
     os.environ.pop("GLOO_SOCKET_IFNAME", None)
     os.environ["NCCL_SOCKET_IFNAME"] = "lo"
-    addresses._OUTSIDE = "127.0.0.1"
+
+
+def encode_on_the_device():
+    """That is the default, but the tests' launchers choose NumPy's kernels. The host keeps those: they load faster."""
+    choose.host_folder()
+    choose._chosen = lambda: "auto"  # the servers that this process starts inherit the variable
