@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kvstore.config import Config
 from kvstore.errors import AddressError
-from kvstore.network.addresses import advertised_host, interfaces
+from kvstore.network.addresses import advertised_host, interfaces, is_loopback
 
 VARIABLE = "NCCL_SOCKET_IFNAME"
 SYSTEM_FILE = Path("/etc/nccl.conf")
@@ -26,8 +26,8 @@ def nccl_interface() -> str:
     known = interfaces()
     allowed = _select(setting, [name for name, addresses in known.items() if addresses])
     route = _address_towards_master()
-    on_route = [name for name in allowed if route in known[name]]
-    return next(iter(on_route + allowed), "")
+    # On the master itself that route may be loopback, which other machines cannot use.
+    return min(allowed, key=lambda name: (is_loopback(known[name][0]), route not in known[name]), default="")
 
 
 def _select(setting: str, names: list[str]) -> list[str]:

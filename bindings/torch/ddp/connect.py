@@ -22,7 +22,7 @@ import torch.distributed as dist
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, sending_device, timeout_of, uses_nccl
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
-from kvstore.bindings.torch.ddp.streams.connect import fastest, own_host
+from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
 from kvstore.config import Config
 from kvstore.errors import AddressError, PeerLostError, listed_ranks
 from kvstore.launchers.process_group import leader_timeout, node_name
@@ -145,7 +145,7 @@ class _Connector:
 
     def _host(self) -> str:
         host = own_host(self._name)
-        if is_loopback(host) and len(self._machines) > 1:
+        if is_loopback(host) and len(self._machines) > 1 and not chosen_interface():
             with suppress(AddressError):
                 return outward_host(Config())
         return host

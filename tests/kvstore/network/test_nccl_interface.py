@@ -50,6 +50,12 @@ def test_the_list_selects_or_excludes(monkeypatch, setting, expected):
     assert nccl_interface() == expected
 
 
+def test_loopback_comes_last_although_the_master_is_there(monkeypatch):
+    monkeypatch.setattr(module, "advertised_host", lambda config: "127.0.0.1")
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "^docker0")
+    assert nccl_interface() == "eth1"
+
+
 def test_the_environment_comes_before_the_users_file_and_that_before_the_systems(monkeypatch, tmp_path):
     assert nccl_interface() == ""
     (tmp_path / "system.conf").write_text("#NCCL_SOCKET_IFNAME=lo\nNCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME==eth1\n")

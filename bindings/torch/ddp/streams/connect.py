@@ -104,9 +104,14 @@ def _start_gateway(secret: str, config: Config) -> tuple[Tunnel | None, _Offer]:
         return tunnel, _Offer(problem=str(error))
 
 
+def chosen_interface() -> str:
+    """Return the interface that the user has chosen for gloo or else for NCCL, or ''."""
+    return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or nccl_interface()
+
+
 def own_host(secret: str) -> str:
     """Return the address of gloo's or NCCL's interface, else that on the route to the master. Raises AddressError."""
-    interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or nccl_interface()
+    interface = chosen_interface()
     master = os.environ.get("MASTER_ADDR", "")
     if not master and not interface:
         master = socket.gethostname()
