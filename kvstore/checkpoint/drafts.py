@@ -17,9 +17,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-if sys.platform != "win32":
-    import fcntl
-
 DRAFT = ".gradkv-*.tmp"
 ABANDONED_AFTER = 3600.0
 """Seconds without a write after which the draft of another host is removed."""
@@ -50,6 +47,8 @@ def _is_held_by_another(file: BinaryIO) -> bool | None:
     """Try to lock the file until it is closed. Return None if the file system has no locks."""
     if sys.platform == "win32":
         return None
+    import fcntl  # Windows has none, and imports this file for the DDP hook
+
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

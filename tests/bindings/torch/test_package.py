@@ -29,7 +29,7 @@ def test_exports() -> None:
     from kvstore.bindings import torch as binding
 
     assert all(callable(getattr(binding, name)) for name in binding.__all__)
-    assert len(binding.__all__) == 13
+    assert len(binding.__all__) == 14
 
 
 def test_imports_without_the_modules_that_windows_lacks() -> None:

@@ -13,6 +13,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import termios
 import time
 from contextlib import suppress
@@ -85,7 +86,7 @@ class Server:
     def argv(self, options, program):
         variables = f"-x FOLDER={self.folder} -x GATE={self.folder}/gate -x KVSTORE_KERNELS=numpy"
         launch = [*GRADKV, "launch", "--dashboard", "off", "--ssh-command", " ".join(self.ssh)]
-        return [*launch, *options.split(), *variables.split(), "--", "python", "-c", program]
+        return [*launch, *options.split(), *variables.split(), "--", sys.executable, "-c", program]
 
     def launch(self, options, program):
         """The launcher has no terminal."""
