@@ -1,8 +1,11 @@
 """For the programs that `machines.py` starts: where this process is."""
 
+import faulthandler
 import os
 
 from kvstore.compression.kernels import choose
+
+faulthandler.enable()  # a crash in the runtime would otherwise leave only an exit code
 
 IS_LAUNCHED = "DMLC_WORKER_ID" in os.environ
 MACHINE = int(os.environ["DMLC_WORKER_ID" if IS_LAUNCHED else "GROUP_RANK"])

@@ -41,7 +41,7 @@ thread_local int current_device = 0;
 thread_local std::vector<LaunchConfiguration> configurations;
 
 // CUDA_VISIBLE_DEVICES hides devices, as `launch --gpus-per-worker` needs it to.
-int device_count() {
+int count_visible_devices() {
     if (const char *visible = getenv("CUDA_VISIBLE_DEVICES")) {
         int count = *visible != '\0' && *visible != '-';
         for (const char *letter = visible; count && *letter; letter++) count += *letter == ',';
@@ -49,6 +49,12 @@ int device_count() {
     }
     const char *given = getenv("FAKE_CUDA_DEVICES");
     return given ? atoi(given) : 4;
+}
+
+// Read once, as CUDA does. NCCL's watchdog thread gets here too, and `getenv` crashes while another thread sets a variable.
+int device_count() {
+    static const int count = count_visible_devices();
+    return count;
 }
 
 // The number of a visible device among all devices of the host.
