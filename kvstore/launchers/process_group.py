@@ -11,8 +11,7 @@ import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -22,10 +21,8 @@ from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
 from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wait_for_scheduler
 from kvstore.launchers.torchrun import random_job
-from kvstore.network.nccl_interface import nccl_interface
 
 _LEAST_LEADER_TIMEOUT = timedelta(hours=6)
-_GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
 _MEETINGS: Counter[str] = Counter()
 _ATTEMPT: list[str] = []  # the name of this attempt, once it is known
 
@@ -97,8 +94,7 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
     rendezvous.values(range(world.size()), seconds)
     groups[world] = before[0], rendezvous.store
     try:
-        with _gloo_on_nccl_interface(backend):
-            return new_subgroups_by_enumeration([*map(list, ranks)], timeout or group_timeout(), backend)[0]
+        return new_subgroups_by_enumeration([*map(list, ranks)], timeout or group_timeout(), backend)[0]
     finally:
         groups[world] = before
 
@@ -120,19 +116,6 @@ def leader_timeout() -> timedelta:
     That one has the store's deadlines, which progress extends, and gloo reports its death at once.
     """
     return max(_LEAST_LEADER_TIMEOUT, group_timeout())
-
-
-@contextmanager
-def _gloo_on_nccl_interface(backend: str | None) -> Iterator[None]:
-    """Gloo would listen at the address of the host name, often a loopback address. `new_group` takes no other."""
-    if backend != "gloo" or _GLOO_INTERFACE in os.environ or not (interface := nccl_interface()):
-        yield
-        return
-    os.environ[_GLOO_INTERFACE] = interface
-    try:
-        yield
-    finally:
-        del os.environ[_GLOO_INTERFACE]
 
 
 class ProcessGroup:

@@ -1,4 +1,4 @@
-"""The network interface that the user has chosen for NCCL. Our own connections beside NCCL's use it too."""
+"""The network interface that the user has chosen for NCCL. The hook's own connections use it too."""
 
 from __future__ import annotations
 

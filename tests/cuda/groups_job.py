@@ -29,12 +29,12 @@ def new_model(wrap=DistributedDataParallel):
 
 
 def noting(backend, made):
-    """Return a subclass of a backend that notes the timeout of each instance, and gloo's interface at that time."""
+    """Return a subclass of a backend that notes each instance."""
 
     class Noting(backend):
         def __init__(self, *arguments, **options):
             super().__init__(*arguments, **options)
-            made.append((self, os.environ.get("GLOO_SOCKET_IFNAME")))
+            made.append(self)
 
     return Noting
 
@@ -69,11 +69,9 @@ def main():
     model, optimizer = new_model(wrap=lambda module: module)
     train(model, DistributedOptimizer(optimizer, model.named_parameters(), compression_params={"type": "auto"}))
 
-    backends = [narrowed, *(backend for backend, _ in direct + through_new_group)]
+    backends = [narrowed, *direct, *through_new_group]
     report = {
         "hours": [backend.options._timeout / timedelta(hours=1) for backend in backends],
-        "interfaces": [interface for _, interface in through_new_group],
-        "left_in_environment": "GLOO_SOCKET_IFNAME" in os.environ,
     }
     print("report", json.dumps(report), flush=True)  # noqa: T201
     sys.exit(1)  # as Hydra and `mp.spawn` do after an exception

@@ -1,4 +1,4 @@
-"""The process groups that we make beside the user's NCCL group: their timeouts, their interface and their end."""
+"""The process groups that we make beside the user's NCCL group: their timeouts and their end."""
 
 import json
 import os
@@ -30,11 +30,6 @@ def reports(outputs):
 def test_every_group_has_the_users_timeout(reports):
     for report in reports:
         assert len(report["hours"]) >= 6 and set(report["hours"]) == {30}
-
-
-def test_gloo_listens_on_the_interface_of_nccl(reports):
-    for report in reports:
-        assert set(report["interfaces"]) == {"lo"} and not report["left_in_environment"]
 
 
 def test_a_rank_that_exits_makes_no_collective_call(outputs):
