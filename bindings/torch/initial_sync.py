@@ -22,13 +22,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
-from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device, timeout_of
+from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device
 from kvstore.bindings.torch.edits import checksum
 from kvstore.bindings.torch.equalize import equalize
 from kvstore.bindings.torch.parameters import has_elements, refused
 from kvstore.errors import MismatchError, OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group
-from kvstore.launchers.process_group import node_name
+from kvstore.launchers.process_group import group_timeout, node_name
 from kvstore.values.dtypes import NDArray
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -152,7 +152,7 @@ class _StartChannel(_TransferChannel):
     """A channel on the user's process group. As in DDP's broadcast, a tensor enters each machine only once."""
 
     def __init__(self, group: Any, device: torch.device) -> None:
-        super().__init__(group, sending_device(group, device), timeout_of(group, device))
+        super().__init__(group, sending_device(group, device), group_timeout(group))
         self.ranks = dist.get_process_group_ranks(group)
         self._machines: list[list[int]] = []
 

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.nn.parallel import DistributedDataParallel
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, codec_hook
 from scripts.tools.fake_cuda import counters
 from scripts.tools.fake_cuda.counters import Counts

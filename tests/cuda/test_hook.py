@@ -47,7 +47,7 @@ def test_two_stages_add_one_encoding_and_one_wait(preloaded):
 
 def test_a_round_of_local_steps_copies_the_model_once_each_way(preloaded):
     counts = device_counts(preloaded, "--only local --gpus 2 --width 128")
-    assert counts["launches"] <= 210
+    assert counts["launches"] <= 105
     assert 0 < counts["waits"] <= 39
     for direction in ("bytes_to_host", "bytes_to_device"):
         assert counts[direction] < 1.05 * counts["model_bytes"]

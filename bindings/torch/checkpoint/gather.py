@@ -19,12 +19,12 @@ import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, sending_device, timeout_of
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, sending_device
 from kvstore.bindings.torch.ddp.streams.connect import fastest
 from kvstore.bindings.torch.equalize import equalize as equalize_tensors
 from kvstore.errors import OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group
-from kvstore.launchers.process_group import new_subgroups
+from kvstore.launchers.process_group import group_timeout, new_subgroups
 from kvstore.store import KVStore
 from kvstore.values.dtypes import NDArray
 
@@ -101,7 +101,7 @@ def _connected(purpose: str, device: torch.device) -> Iterator[Group]:
     """Yield a channel among all ranks, and name the purpose in its errors."""
     world = dist.group.WORLD
     device = sending_device(world, device)
-    timeout = max(timeout_of(world, device), dist.default_pg_timeout)
+    timeout = max(group_timeout(world), dist.default_pg_timeout)
     if world not in _GLOO_GROUPS:
         gloo_group = None
         if _gloo_can_connect(device):

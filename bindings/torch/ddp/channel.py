@@ -10,7 +10,6 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
-from datetime import timedelta
 from typing import Any, ClassVar, TypeAlias, TypeVar
 
 import numpy as np
@@ -280,11 +279,3 @@ def sending_device(group: Any, device: torch.device) -> torch.device:
         return torch.device("cpu")
     bound: torch.device | None = group.bound_device_id
     return bound or torch.device(device_types[0], torch.get_device_module(device_types[0]).current_device())
-
-
-def timeout_of(group: Any, device: torch.device) -> timedelta:
-    """Return how long the group's collectives wait for gradients on `device`."""
-    backend = group._get_backend(sending_device(group, device))
-    options = getattr(backend, "options", None)  # some backends of third parties have none
-    timeout: timedelta = getattr(options, "_timeout", dist.default_pg_timeout)
-    return timeout

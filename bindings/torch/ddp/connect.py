@@ -19,13 +19,13 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, sending_device, timeout_of, uses_nccl
+from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, sending_device, uses_nccl
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
 from kvstore.config import Config
 from kvstore.errors import AddressError, PeerLostError, listed_ranks
-from kvstore.launchers.process_group import leader_timeout, node_name
+from kvstore.launchers.process_group import group_timeout, leader_timeout, node_name
 from kvstore.network.addresses import is_loopback, outward_host
 from kvstore.runtime.thread import AtExit
 from torch import Tensor
@@ -92,7 +92,7 @@ class _Connector:
     def __init__(self, group: Any, device: torch.device) -> None:
         self._group = group
         self._device = device
-        self._timeout = timeout_of(group, device)
+        self._timeout = group_timeout(group)
         self._machines = find_machines(group, device)
         name = torch.tensor([secrets.randbits(63)], device=device)  # the store may have the keys of an earlier run
         dist.broadcast(name, group=group, group_src=0)

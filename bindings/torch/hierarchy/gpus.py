@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from kvstore.compression.batched import batch
 from kvstore.compression.kernels.torch.tensors import joined
+from kvstore.launchers.process_group import group_timeout
 from torch import Tensor
 
 
@@ -53,12 +54,11 @@ class Gpus:
 
     def __init__(self, name: str, rank: int, ranks: Sequence[int], device: torch.device) -> None:
         # `ddp` imports this package, for `comm_hook`.
-        from kvstore.bindings.torch.ddp.channel import timeout_of
         from kvstore.bindings.torch.ddp.connect import nccl_channel
 
         self.device = device
         self._rank, self._ranks = rank, ranks
-        timeout = timeout_of(dist.group.WORLD, device)
+        timeout = group_timeout(dist.group.WORLD)
         self._channel = nccl_channel(_store(name), ranks.index(rank), ranks, device, timeout)
 
     def reduce(self, tensors: Sequence[Tensor], owners: Sequence[int]) -> list[Tensor | None]:

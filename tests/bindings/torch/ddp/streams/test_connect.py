@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from kvstore.errors import ParameterError
+from kvstore.errors import AddressError, ParameterError
 from kvstore.network.tunnel import LinkStatus, Tunnel
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -129,3 +129,19 @@ def test_a_malformed_port_is_refused(network, monkeypatch):
     monkeypatch.setenv("KVSTORE_GATEWAY_PORT", "many")
     with pytest.raises(ParameterError, match="KVSTORE_GATEWAY_PORT"):
         connect._settings()
+
+
+@pytest.mark.parametrize("setting", ["lo", "=lo", "missing,l"])
+def test_nccls_choice_of_loopback_is_respected(monkeypatch, setting):
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", setting)
+    assert connect.chosen_interface() == "lo"
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    assert connect.own_host("secret") == "127.0.0.1"
+
+
+def test_gloos_interface_takes_precedence_over_nccls(monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
+    with pytest.raises(AddressError, match="no address on interface 'missing0'"):
+        connect.own_host("secret")
