@@ -139,7 +139,8 @@ def test_an_outage_costs_only_time(commands, port, relay, kind, step):
             launcher.expect(f"worker 1 on {HOST} has not responded for 5 s")
             relay.outage = ""
     assert re.search(r"reconnected to the launcher at \S+ round trip (?!0\.0 ms)", joined.finish())
-    assert "sum [22.]" in launcher.finish() and "is back after" in launcher.printed and "lost" not in launcher.printed
+    printed = launcher.finish()
+    assert "sum [22.]" in printed and "is back after" in printed and "lost" not in printed, printed + joined.printed
 
 
 def test_launch_ends_by_naming_the_worker_that_it_lost(commands, port, relay):
