@@ -136,6 +136,7 @@ def run_rank(job: Job, rank: int, port: int, folder: Path) -> None:
         "LOCAL_WORLD_SIZE": job.gpus,
         "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(job.gpus))),
         "FAKE_CUDA_DIR": folder,
+        "TORCH_NCCL_DUMP_ON_TIMEOUT": 0,  # else ranks poll rank 0's store, and print a trace if it exits first
     }
     os.environ.update({name: str(value) for name, value in variables.items()})
     torch.set_num_threads(1)
@@ -177,7 +178,7 @@ def table_row(job: Job, counts: dict[str, float]) -> str:
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--only", type=click.Choice(list(WAYS)), multiple=True, default=list(WAYS), help="May be repeated.")
-@click.option("--gpus", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8], help="Per machine; likewise.")
+@click.option("--gpus", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8], help="Per machine; repeatable.")
 @click.option("--machines", type=click.IntRange(2), default=2)
 @click.option("--width", type=click.IntRange(1), default=720, help="The default makes a block of 25 MB in float32.")
 @click.option("--blocks", type=click.IntRange(1), default=1)
