@@ -36,6 +36,7 @@ SILENT = 3.0  # seconds without an answer after which the cause is shown
 UNEXPLAINED = 10.0  # the same, if the link shows no fault
 DEPARTURE = 1.0  # seconds for the launcher of an elastic job to confirm that this worker leaves
 FLUSH = 2.0  # seconds for the last message to reach the launcher
+LEAVING = 4.0  # seconds for the launcher to confirm that this process leaves, at the end of the job
 
 
 def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | None = None) -> int:
@@ -111,7 +112,7 @@ class _Join:
             elif time.monotonic() > self.answered_at + SILENT and not self._waits_for_launcher():
                 break
         if self.assignment.code is not None:
-            self._send_heartbeat(leaves=True)
+            self._leave()
         while self._runs and not self.assignment.code and not self.signals:  # a script may continue after its training
             time.sleep(TICK)
         if self.signals:
@@ -126,10 +127,22 @@ class _Join:
         self._end_worker(Plan.kill_after)
         if self.assignment.code is None:
             self._send_heartbeat(leaves=True)
-        if self.has_answered and not self.outage_messages:
+        if self.assignment.code is None and self.has_answered and not self.outage_messages:
             self.transport.close(flush=FLUSH)
         else:
             self.transport.close(flush=0.0)
+
+    def _leave(self) -> None:
+        """Repeat the last heartbeat until it is confirmed. Otherwise the launcher would wait for it until `dead_after`.
+
+        After an outage, the last assignment can arrive on a connection that the launcher has closed meanwhile.
+        """
+        deadline = time.monotonic() + LEAVING
+        while True:
+            self._send_heartbeat(leaves=True)
+            has_left = any(answer.has_left for answer in self._receive())
+            if has_left or self.signals or time.monotonic() > deadline:
+                return
 
     @property
     def _worker_code(self) -> int | None:

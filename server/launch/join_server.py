@@ -52,6 +52,8 @@ class JoinServer:
                     if isinstance(message, JoinHeartbeat):
                         self._workers.receive(node, message, closed_ranks)
                         self._send_pieces(node, message)
+                        if message.leaves:
+                            self._transport.send(node, self._wire.encode(JoinAssignment(has_left=True)))
                 self._send_assignment(node)
 
     def halt(self, **fields: object) -> None:

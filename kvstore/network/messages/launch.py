@@ -48,6 +48,7 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
         code: set in the last assignment. 0: `join` waits for its worker to exit. Otherwise it ends the worker, and
             exits with this code.
         text: for the user.
+        has_left: this answers a heartbeat that `leaves`, which `join` repeats until then.
     """
 
     run: Count = 0
@@ -59,3 +60,4 @@ class JoinAssignment(Tagged, frozen=True, kw_only=True, tag="join_assignment"):
     signal: Count = 0
     code: Count | None = None
     text: str = ""
+    has_left: bool = False

@@ -18,6 +18,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.config import Config
+from kvstore.errors import ProtocolError
 from kvstore.network.messages import JoinAssignment
 from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
@@ -214,6 +215,28 @@ def test_a_hostile_launcher_sets_no_other_variable() -> None:
                 assert joined.communicate(timeout=30)[1].endswith(": cannot run 'true': embedded null byte\n")
             finally:
                 joined.kill()
+
+
+def test_join_repeats_that_it_leaves_if_that_message_is_lost(monkeypatch) -> None:
+    workers, departures = RemoteWorkers(dead_after=60.0), []
+    receive = workers.receive
+
+    def lose_the_first_departure(node, heartbeat, closed_ranks):
+        if heartbeat.leaves:
+            departures.append(node)
+            if len(departures) == 1:
+                raise ProtocolError("lost")
+        receive(node, heartbeat, closed_ranks)
+
+    monkeypatch.setattr(workers, "receive", lose_the_first_departure)
+    with closing(Gateway(PublicAddress(), Config(secret=JOB["KVSTORE_SECRET"]), workers)) as gateway:
+        port = str(gateway.address.listen_port)
+        token = write_token({**JOB, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": port})
+        with subprocess.Popen([sys.executable, "-m", "kvstore.server", "join", token, "true"]) as joined:
+            while joined.poll() is None:
+                gateway.join_server.poll(closed_ranks=(), seconds=0.02)
+                workers.halt(code=0)
+    assert joined.returncode == 0 and len(departures) >= 2 and not workers.by_node
 
 
 def test_ctrl_c_within_a_library_names_the_line_of_a_program_without_a_file() -> None:
