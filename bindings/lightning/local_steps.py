@@ -26,6 +26,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.settings import Delay
 from kvstore.validation import convert_value
 
 log = logging.getLogger("kvstore")
@@ -66,7 +67,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
-        delay: int = 0,
+        delay: Delay = 0,
         fragments: int = 1,
         **settings: Any,
     ) -> None:

@@ -159,7 +159,7 @@ class Calls:
             what, deadline, parts, started=now, on_acknowledged=self._budget.give, extends=not longer, **callbacks
         )
         text = f"{what} was interrupted; any values that it pushed are still delivered"
-        operation.handle.interrupted = lambda: self._give_up(operation, KVStoreError(text))
+        operation.handle.interrupted = lambda: self.give_up(operation, KVStoreError(text))
         return operation
 
     def start(self, what: str, parts: Sequence[Part], longer: float = 0.0, **callbacks: Any) -> Handle:
@@ -181,23 +181,23 @@ class Calls:
             if late is not None:
                 raise late
 
-    def feed(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> None:
+    def feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool = True) -> None:
         """Submit batches as they are made; waits while too many pushed bytes are not acknowledged yet.
 
         Once a call has begun, its rounds are counted and all of it has to be delivered: after a timeout or Ctrl-C,
         the rest is submitted regardless of the budget, and the error is raised at the end. Whatever this raises,
-        nothing writes to the caller's arrays afterwards.
+        nothing writes to the caller's arrays afterwards. `holds_lock`: whether this thread has the store's lock.
         """
         try:
-            late = self._feed(operation, batches)
+            late = self._feed(operation, batches, holds_lock)
         except BaseException as error:
-            self._give_up(operation, KVStoreError(f"{operation.what} was interrupted: {type(error).__name__}"))
+            self.give_up(operation, KVStoreError(f"{operation.what} was interrupted: {type(error).__name__}"))
             raise
         if late is not None:
-            self._give_up(operation, late)
+            self.give_up(operation, late)
             raise late
 
-    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]]) -> KVStoreError | None:
+    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool) -> KVStoreError | None:
         late: KVStoreError | None = None
         for batch in batches:
             ready: list[Part] = []
@@ -206,21 +206,22 @@ class Calls:
                     self._thread.submit(operation, ready)  # before waiting: only submitted parts can free room
                     ready = []
                     late = late or self._wait_for(
-                        size, operation.deadline, "this push will still be delivered and applied"
+                        size, operation.deadline, "this push will still be delivered and applied", holds_lock
                     )
                     self._budget.add(size)
                 ready.append(part)
             self._thread.submit(operation, ready)
         return late
 
-    def _give_up(self, operation: Operation, error: KVStoreError) -> None:
+    def give_up(self, operation: Operation, error: KVStoreError) -> None:
         """End an operation that its caller does not wait for any more; return once its memory may change again."""
         self._thread.give_up(operation, error)
         operation.handle.join(GRACE)
 
-    def _wait_for(self, size: int, deadline: float, otherwise: str) -> KVStoreError | None:
+    def _wait_for(self, size: int, deadline: float, otherwise: str, holds_lock: bool = True) -> KVStoreError | None:
+        waiting = self._waiting if holds_lock else contextlib.nullcontext
         try:
-            with self._waiting(), interruptible():
+            with waiting(), interruptible():
                 self._wait_while_moving(size, deadline, otherwise)
         except KVStoreError as error:
             return error

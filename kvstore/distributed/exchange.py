@@ -21,6 +21,8 @@ One error stands for all aborted rounds up to the round of its pull (`DistKey.ab
 from __future__ import annotations
 
 import contextlib
+import logging
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -35,6 +37,8 @@ from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.trace import Trace
 from kvstore.shared_types import Key
+
+log = logging.getLogger("kvstore")
 
 
 @dataclass(frozen=True)
@@ -57,6 +61,7 @@ class Rounds:
         self._calls = calls
         self._trace = trace
         self._begun: _BegunPush | None = None
+        self._encoder: threading.Thread | None = None
 
     def pull(
         self,
@@ -81,19 +86,59 @@ class Rounds:
         destinations: Sequence[Destination],
         priority: int,
         finish: Callable[[], Any],
+        in_background: bool = False,
     ) -> Handle:
-        """Submit the next round of keys as it is encoded; if that fails, the missing chunks abort the round."""
+        """Submit the next round of keys as it is encoded; if that fails, the missing chunks abort the round.
+
+        With `in_background`, this only counts the round, and a thread encodes it. Call `join` before any other method.
+        """
         rounds = {push.key: push.round for push in pushes}
         parts = sum(push.parts for push in pushes) + sum(pulled.parts for pulled in destinations)
         operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
         batches = push_parts(pushes, destinations, priority, self._trace)
         self._begun = _BegunPush(rounds, priority)
+        if in_background:
+            for key, number in rounds.items():  # `batches` would count it only when the thread runs
+                key.round = number
+            self._start_encoder(operation, batches, list(rounds))
+        else:
+            self._feed(operation, batches, holds_lock=True)
+        return operation.handle
+
+    def join(self) -> None:
+        """Wait until a push in the background is encoded and submitted, so that calls reach the servers in order."""
+        if self._encoder is not None:
+            self._encoder.join()  # its waits for room have deadlines
+            self._encoder = None
+
+    def _feed(self, operation: Operation, batches: Iterable[Sequence[Part]], holds_lock: bool) -> None:
         try:
-            self._calls.feed(operation, self._until_all_are_taken(batches))
+            self._calls.feed(operation, self._until_all_are_taken(batches), holds_lock)
         except BaseException:
             self.make_up()
             raise
-        return operation.handle
+
+    def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey]) -> None:
+        def encoded() -> Iterator[Sequence[Part]]:
+            try:
+                yield from batches
+            except Exception:
+                log.exception("encoding the %s has failed", operation.what)
+                # `make_up` aborts the round on the other ranks. This one has to treat it as aborted too.
+                error = _failed(keys)
+                self._calls.give_up(operation, KVStoreError(str(error), **error.facts | {"round": keys[0].round}))
+                raise
+
+        def encode() -> None:
+            with contextlib.suppress(Exception):  # `Calls.feed` has failed the handle
+                self._feed(operation, encoded(), holds_lock=False)
+
+        encoder = threading.Thread(target=encode, name="kvstore-encoder", daemon=True)
+        # The last result can arrive before the thread has updated that key's codec state, which the caller may read.
+        # After a success the thread has nothing else to do, so this wait is short.
+        operation.handle.before_result = encoder.join
+        encoder.start()
+        self._encoder = encoder
 
     def _begin(self, what: str, rounds: dict[DistKey, int], parts: int, finish: Callable[[], Any]) -> Operation:
         def note_aborted_round(error: KVStoreError) -> None:

@@ -1,7 +1,8 @@
 """`DistStore`: the distributed modes. Values live on the servers; this is a worker's end.
 
 The calling thread checks, sums the arrays of its devices, and encodes; the worker's thread (`worker`) sends,
-receives and writes pulled chunks straight into their destination, so both go on at once.
+receives and writes pulled chunks straight into their destination, so both go on at once. A snapshot of `LocalSteps` is
+encoded by a third thread, while the caller trains.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
+from kvstore.values.contribution import PseudoGradient
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -292,7 +294,10 @@ class DistStore(KVStore):
                 for (key, arrays), push in zip(gradients, prepared, strict=True)
                 if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
             )
-            handle = self._rounds.push(prepared, destinations, priority, (lambda: None) if on_device else finish)
+            values = (arrays[0] for _, arrays in gradients)
+            in_background = any(isinstance(value, PseudoGradient) and value.is_snapshot for value in values)
+            on_arrival = (lambda: None) if on_device else finish
+            handle = self._rounds.push(prepared, destinations, priority, on_arrival, in_background)
         self._calls.leave_behind(handle, deferred)
         return self._deliveries.add(handle, finish) if on_device else handle
 
@@ -503,6 +508,7 @@ class DistStore(KVStore):
         self._check_open()
         with self._lock.take(alone) as free:
             self._check_open()
+            self._rounds.join()
             if free:
                 self._rounds.make_up()  # aborts the rest of an earlier push that failed midway
             yield

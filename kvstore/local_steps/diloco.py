@@ -12,8 +12,8 @@ A worker thus communicates once every H steps, and its traffic can be compressed
 
 Two techniques from "Streaming DiLoCo" (arXiv 2501.18512) hide that communication. With a `delay`, workers keep training
 while a round is in flight. When its result x is applied, x_w becomes x + (x_w - x_s), where x_s is the value that x_w
-had when it was sent; x_w - x_s counts towards the next round. With `fragments`, groups of arrays synchronize at
-staggered steps, which spreads the traffic evenly.
+had when it was sent; x_w - x_s counts towards the next round. `overlap` chooses the delay for `delay="auto"`. With
+`fragments`, groups of arrays synchronize at staggered steps, which spreads the traffic evenly.
 
 An external update y, such as weights that the user loads between rounds (`set_weights`), is not a pseudo-gradient.
 Before its next push, rank 0 sets the servers' x to y, uncompressed, and pushes y - x_w. Other workers need not know
@@ -26,6 +26,7 @@ with the global weights and the step count, while the others continue (`catch_up
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
@@ -41,12 +42,15 @@ from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.catch_up import CatchUp
 from kvstore.local_steps.fragment import Fragment
 from kvstore.local_steps.outer import Merge, outer_optimizer
+from kvstore.local_steps.overlap import AutoDelay, BlockingHint, TimeSplit, longest_delay
 from kvstore.local_steps.ownership import check_owner, take_over
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.periodic import PeriodicSteps
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
+    Delay,
     aliased,
+    check_delay,
     check_equal_on_all_ranks,
     check_outlier_factor,
     check_store,
@@ -99,7 +103,7 @@ class LocalSteps:
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
-        delay: int = 0,
+        delay: Delay = 0,
         fragments: int = 1,
         balance: bool = False,
         round_deadline: float | str | timedelta | None = None,
@@ -121,6 +125,7 @@ class LocalSteps:
                 given or the codec uses error feedback.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
+                'auto' follows the measured duration of the rounds, up to a third of `sync_every`.
             fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
             balance: let stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
                 worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`.
@@ -143,7 +148,7 @@ class LocalSteps:
         every = sync_interval(sync_every, every)
         learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
         momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
-        delay = convert_value(delay, Annotated[int, Meta(ge=0, lt=every)], "delay", "LocalSteps")
+        delay = check_delay(delay, every)
         most = min(every, len(named))
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
@@ -162,7 +167,7 @@ class LocalSteps:
 
         self.kvstore = kv
         self.sync_every = self.every = every
-        self.delay = delay
+        self.max_delay = longest_delay(delay, every)
         self.catch_ups = 0
         """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
@@ -175,6 +180,12 @@ class LocalSteps:
         self._fragments = Partition(kv, named, fragments, every, outlier_factor)
         if self._balancer is not None:
             self._fragments.first.piggybacks.append(self._balancer)
+        self._time = TimeSplit(time.monotonic())
+        self._hint = BlockingHint()
+        self._auto_delay: AutoDelay | None = None
+        if delay == "auto" and self.max_delay > 0:
+            self._auto_delay = AutoDelay(every, kv.rank, kv.num_workers, self._time)
+            self._fragments.attach(self._auto_delay, is_resumed=False)
         self.times_left_out = 0
         """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
         inner optimizer."""
@@ -192,7 +203,7 @@ class LocalSteps:
             self.steps = job_step
         elif kv.joined_at:
             self.steps = steps_after(kv, kv.joined_at, every)
-        self._periodic = PeriodicSteps(kv, self._fragments, every, delay)
+        self._periodic = PeriodicSteps(kv, self._fragments, every, self.max_delay)
         if kv.checkpoints.resuming and self.steps and fragments > 1:
             self._synced = False  # also on a worker that has no unsent progress, since others may
             for fragment in self._fragments:
@@ -239,6 +250,8 @@ class LocalSteps:
 
         if self._balancer is not None:
             self._balancer.stop_timer()
+        if starting or ending:
+            self._time.block(time.monotonic())
         first = self._fragments.first
         try:
             with self._synchronizing():
@@ -251,7 +264,7 @@ class LocalSteps:
                         # With `balance`, this step may have passed the count at which their rounds begin.
                         self._catch_up.announce(starting, max(fragment.last_start(steps) for fragment in starting))
                         for fragment in starting:
-                            fragment.start_round(weights, steps, self.frozen, borrow=self.delay == 0)
+                            fragment.start_round(weights, steps, self.frozen, borrow=self.max_delay == 0)
                         if first in starting:
                             record_round(self.kvstore, steps)
                 arrays = self._end_rounds(ending, arrays, weights)
@@ -263,6 +276,10 @@ class LocalSteps:
         finally:
             if self._balancer is not None:
                 self._balancer.start_timer()
+            if starting or ending:
+                self._time.unblock(time.monotonic())
+            if first in ending:
+                self._advise()
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
@@ -307,6 +324,17 @@ class LocalSteps:
             record_round(self.kvstore, self.steps)
             arrays = self._end_rounds(fragments, arrays, weights)
             return self._catch_up_if_behind(arrays)
+
+    @property
+    def delay(self) -> int:
+        """The steps from the start of a round to its result. With 'auto' it changes, on all ranks in the same step."""
+        if self._auto_delay is not None:
+            return self._auto_delay.steps
+        return self.max_delay
+
+    @delay.setter
+    def delay(self, steps: int) -> None:
+        self.max_delay = steps
 
     @property
     def round_deadline(self) -> float | None:
@@ -396,7 +424,7 @@ class LocalSteps:
     @property
     def _rounds_synchronize_all(self) -> bool:
         """Whether all workers have the same weights after the step in which a round begins."""
-        return self.delay == 0 and len(self._fragments) == 1
+        return self.max_delay == 0 and len(self._fragments) == 1
 
     def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
         """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
@@ -414,8 +442,19 @@ class LocalSteps:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
             fragment.local_steps += 1
+        self._time.steps += steps - self.steps
         self.steps = steps
         self._phase = _Phase.TRAINING
+
+    def _advise(self) -> None:
+        """Say once in the job how rounds could block less."""
+        advice = None
+        if self._auto_delay is not None:
+            advice = self._auto_delay.take_warning()
+        elif self.max_delay == 0 and self.sync_every > 1:
+            advice = self._hint.after_round(self._time)
+        if advice and self.kvstore.num_workers > 1 and self.kvstore.rank == self.kvstore.workers[0]:
+            log.warning("%s", advice)
 
     @contextmanager
     def _synchronizing(self) -> Iterator[None]:
@@ -449,6 +488,8 @@ class LocalSteps:
             results = (pair for fragment in fragments for pair in fragment.result(weights))
             arrays = write(arrays, results)
         for fragment in fragments:
+            if self._auto_delay is not None and fragment.pending is not None:
+                self._auto_delay.note_round(fragment.pending.stopwatch.seconds)
             fragment.end_round()
         self._catch_up.after_round(fragments)
         return arrays

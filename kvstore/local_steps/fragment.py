@@ -71,12 +71,14 @@ class Fragment:
         """Push the pseudo-gradient, and start to pull the new global weights. Errors surface in `wait`.
 
         With `borrow`, the round refers to the memory of `weights`. If it is still pending when training continues, call
-        its `copy_borrowed` first.
+        its `copy_borrowed` first. Otherwise it takes a snapshot, which the store encodes in the background.
         """
         round = Round({key: host_view(weights[key], key) for key in self.global_weights}, borrowed=True)
         if not borrow:
             round.copy_borrowed()
-        gradients = {key: PseudoGradient(self._origin(key), value) for key, value in round.sent.items()}
+        gradients = {
+            key: PseudoGradient(self._origin(key), value, is_snapshot=not borrow) for key, value in round.sent.items()
+        }
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps)
 
@@ -88,11 +90,12 @@ class Fragment:
 
         pushed: dict[Key, Any] = dict(gradients)
         for piggyback in self.piggybacks:
-            pushed[piggyback.key] = piggyback.before_round()
+            pushed[piggyback.key] = piggyback.before_round().copy()  # its owner may change it at any time
         outs = list(pull_targets([self]).values())
         try:
             self._send_external_updates(round, norms)
             round.handle = self._kv.pushpull_async(list(pushed), list(pushed.values()), out=outs)
+            round.stopwatch.start(round.handle)
         except KVStoreError as error:
             # The caller still has to start the other fragments' rounds, as the other ranks do.
             round.handle = Handle("a round of LocalSteps")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass, field
 
 from kvstore.errors import KVStoreError
@@ -10,6 +11,28 @@ from kvstore.shared_types import Key
 from kvstore.values.contribution import Contribution
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import reason_for
+
+
+class Stopwatch:
+    """Measures how long an exchange takes, although its result is only read some steps later."""
+
+    def __init__(self) -> None:
+        self._started: float | None = None
+        self._stopped: float | None = None
+
+    def start(self, handle: Handle) -> None:
+        self._started = time.monotonic()
+        handle.add_done_callback(self._stop)
+
+    def _stop(self, _: Handle) -> None:
+        self._stopped = time.monotonic()
+
+    @property
+    def seconds(self) -> float | None:
+        """None if it was never started, as for a round from a checkpoint."""
+        if self._started is None:
+            return None
+        return (self._stopped or time.monotonic()) - self._started
 
 
 @dataclass
@@ -32,6 +55,7 @@ class Round:
     """What the servers judge it by, if they may leave it out."""
     has_read_tables: bool = False
     """Whether the piggybacks have had their `after_round`."""
+    stopwatch: Stopwatch = field(default_factory=Stopwatch)
 
     @property
     def left_out(self) -> str | None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
 
 from kvstore.compression.policy import RAW, CompressionPolicy
 from kvstore.compression.registry import codec_class, params_to_strings, parse_params, type_name
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, ParameterError
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -20,6 +20,8 @@ from kvstore.validation import convert_value, wrong_parameter
 
 OUTLIER_FACTOR = 30.0
 """Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
+
+Delay: TypeAlias = int | Literal["auto"]
 
 
 def check_store(kv: object) -> None:
@@ -42,6 +44,18 @@ def check_outlier_factor(value: object) -> float | None:
 def sync_interval(sync_every: int | None, every: int | None) -> int:
     """Return the number of steps between rounds, given by either name. Raises ParameterError."""
     return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
+
+
+def check_delay(delay: object, sync_every: int) -> Delay:
+    """Return the argument of this name. Raises ParameterError."""
+    if isinstance(delay, str) and delay.strip().lower() == "auto":
+        return "auto"
+    try:
+        steps: int = convert_value(delay, Annotated[int, Meta(ge=0, lt=sync_every)], "delay", "LocalSteps")
+    except ParameterError:
+        allowed = f"'auto', or an integer in [0, {sync_every}): fewer steps than sync_every"
+        raise wrong_parameter("LocalSteps", "delay", delay, allowed) from None
+    return steps
 
 
 def deadline_seconds(round_deadline: object, compression_params: Mapping[str, Any] | str | None) -> float | None:
@@ -71,7 +85,7 @@ def check_equal_on_all_ranks(
     outer: OptimizerSpec,
     compression_params: Mapping[str, Any] | str | None,
     keys: Sequence[Key],
-    **schedule: float | None,
+    **schedule: float | str | None,
 ) -> None:
     """Raise MismatchError unless all workers have these settings. Defaults are compared by their effective values."""
     settings: dict[str, object] = {

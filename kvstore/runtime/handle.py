@@ -31,6 +31,7 @@ class Handle:
         self.interrupted: Callable[[], None] | None = None
         """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
         self.on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
+        self.before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
 
     def __repr__(self) -> str:
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"
@@ -74,6 +75,8 @@ class Handle:
     def _outcome(self) -> Any:
         if (error := self._future.exception()) is not None:
             raise without_frames(error)
+        if self.before_result is not None:
+            self.before_result()
         return self._future.result()
 
     def give_up(self) -> None:

@@ -40,8 +40,13 @@ class Exempt(np.ndarray):
 
 
 class PseudoGradient(LazyDifference):
-    """A pushed value that makes its call a `contribution`."""
+    """A pushed value that makes its call a `contribution`.
 
-    def __init__(self, first: NDArray, second: NDArray) -> None:
+    `is_snapshot` promises that the caller changes no value of the call until its handle is done. The store may then
+    encode them after the call has returned.
+    """
+
+    def __init__(self, first: NDArray, second: NDArray, is_snapshot: bool = False) -> None:
         super().__init__(first, second)
+        self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None

@@ -38,9 +38,10 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.overlap import longest_delay
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.settings import OUTLIER_FACTOR, sync_interval
+from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, check_delay, sync_interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
@@ -83,7 +84,7 @@ class LocalSteps:
         compression_params: Compression | None = AUTO,
         learning_rate: float | None = None,
         momentum: float | None = None,
-        delay: int = 0,
+        delay: Delay = 0,
         fragments: int = 1,
         balance: bool = False,
         *,
@@ -157,12 +158,15 @@ class LocalSteps:
                 raise refused("balance", balance, f"False {reason}")
             if round_deadline is not None:
                 raise refused("round_deadline", round_deadline, f"None {reason}")
+            # Each shard's job would measure its own rounds, but all shards have to apply them in the same step.
+            interval = sync_interval(sync_every, every)
+            settings["delay"] = longest_delay(check_delay(delay, interval), interval)
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size
         if sync_frozen is None:
             sync_frozen = self.group_spans_replicas
-        self._delay, self._balance = delay, balance
+        self._balance = balance
         self._has_deadline = round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
         with self._copies.following(at_start=True), self._link.call():
@@ -353,7 +357,7 @@ class LocalSteps:
                 worker.share_samples(size, seed)
                 ledger = worker.ledger
                 if ledger is not None and settings is not None:
-                    schedule = worker.sync_every, int(self._delay), bool(self._balance)
+                    schedule = worker.sync_every, worker.max_delay, bool(self._balance)
                     planner = Planner(settings.epochs, settings.steps, *schedule)
                     ledger.step = worker.steps
                     ledger.start_planning(planner, per_step * replica.size * worker.sync_every)

@@ -154,6 +154,10 @@ class Worker:
         return self._local.sync_every
 
     @property
+    def max_delay(self) -> int:
+        return self._local.max_delay
+
+    @property
     def syncs_next(self) -> bool:
         return self._local.syncs_next
 
@@ -224,7 +228,7 @@ class Worker:
         self._state_dict_pre_hooks.append(hook)
 
     def share_samples(self, size: int, seed: int) -> None:
-        ledger = LedgerPiggyback(self.kvstore, size, seed, self._local.delay / self.sync_every)
+        ledger = LedgerPiggyback(self.kvstore, size, seed, self._local.max_delay / self.sync_every)
         self._local.attach(ledger)
         self.ledger = ledger
 

@@ -64,13 +64,13 @@ class DistStepCheckpoints(StepCheckpoints):
             self._writer.announce_if_due(max(current, following) + rounds_ahead, step)
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
-        with self._locked():
-            writer, number, user_state = self._writer, self._round(), dict(self._user_state())
-            self._copy = writer.copy_if_announced([step], number, user_state)
-            # A round names a checkpoint's files, so it must not have a second one.
-            if self._copy is None and (writer.latest is None or writer.latest.number != number):
-                self._copy = writer.copy_for_reserve(number, user_state)
-            writer.awaits_copy, self._may_settle = self._copy is not None, False
+        # This reads no codec state and sends nothing. The store's lock would wait until the round is encoded.
+        writer, number, user_state = self._writer, self._round(), dict(self._user_state())
+        self._copy = writer.copy_if_announced([step], number, user_state)
+        # A round names a checkpoint's files, so it must not have a second one.
+        if self._copy is None and (writer.latest is None or writer.latest.number != number):
+            self._copy = writer.copy_for_reserve(number, user_state)
+        writer.awaits_copy, self._may_settle = self._copy is not None, False
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
 

@@ -1,0 +1,128 @@
+"""How many steps overlap with a round under `delay="auto"`, and what to tell a user whose rounds block. Pure.
+
+Each worker measures its rounds in steps, and sends that with the next round. The delay is a function of the resulting
+table alone. So all workers change it in the same step, and one that joins gets it with the global weights.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from kvstore.local_steps.settings import Delay
+from kvstore.piggyback import Piggyback
+from kvstore.values.dtypes import NDArray
+
+STALENESS_DIVISOR = 3
+"""A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
+MARGIN = 1.5
+"""Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
+HINT_SHARE = 0.1
+HINT_AFTER_SECONDS = 30.0
+"""Shorter jobs have little to gain."""
+
+_LONGER, _SHORTER = 0, 1
+"""The columns of the table: a worker's last two rounds, in steps."""
+
+
+def longest_delay(delay: Delay, sync_every: int) -> int:
+    """Return the most steps that a round can overlap with."""
+    if delay == "auto":
+        return round(sync_every / STALENESS_DIVISOR)
+    return delay
+
+
+class TimeSplit:
+    """Divides a worker's time into training and being blocked by rounds. The caller counts `steps`."""
+
+    def __init__(self, now: float) -> None:
+        self.training_seconds = 0.0
+        self.blocked_seconds = 0.0
+        self.steps = 0
+        self._since = now
+
+    def block(self, now: float) -> None:
+        self.training_seconds += now - self._since
+        self._since = now
+
+    def unblock(self, now: float) -> None:
+        self.blocked_seconds += now - self._since
+        self._since = now
+
+
+class AutoDelay(Piggyback):
+    """`steps` is the delay: the longest one until a round has been measured, and then what the slowest link needs."""
+
+    def __init__(self, sync_every: int, rank: int, workers: int, time: TimeSplit) -> None:
+        super().__init__("delay", (workers, 2))
+        self.steps = self._longest = longest_delay("auto", sync_every)
+        self._sync_every = sync_every
+        self._rank = rank
+        self._time = time
+        self._reported_seconds = time.training_seconds
+        self._reported_steps = time.steps
+        self._round_seconds = 0.0
+        self._recent: deque[float] = deque(maxlen=2)
+        self._has_warned = False
+
+    def note_round(self, seconds: float | None) -> None:
+        """Note how long a round of any fragment was in flight, if that is known."""
+        self._round_seconds = max(self._round_seconds, seconds or 0.0)
+
+    def before_round(self) -> NDArray:
+        seconds = self._time.training_seconds - self._reported_seconds
+        steps = self._time.steps - self._reported_steps
+        self._reported_seconds, self._reported_steps = self._time.training_seconds, self._time.steps
+        if self._round_seconds and steps > 0 and seconds > 0:
+            self._recent.append(self._round_seconds * steps / seconds)
+            row = self.own[self._rank]
+            row[_LONGER] = math.ceil(MARGIN * max(self._recent))
+            if len(self._recent) == 2:  # the first round is slower: it opens connections and loads kernels
+                row[_SHORTER] = math.ceil(min(self._recent))
+        self._round_seconds = 0.0
+        return self.own
+
+    def after_round(self) -> None:
+        super().after_round()
+        needed = int(self.result[:, _LONGER].max())
+        self.steps = min(needed or self._longest, self._longest)
+
+    def take_warning(self) -> str | None:
+        """Return, once, that the link is too slow to hide the rounds."""
+        durations = [int(steps) for steps in self.result[:, _SHORTER] if steps]
+        # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
+        if self._has_warned or min(durations, default=0) <= self._longest:
+            return None
+        self._has_warned = True
+        enough = STALENESS_DIVISOR * max(durations)
+        return (
+            f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {self._longest} of "
+            f"them with training, a third of sync_every={self._sync_every}. Training waits for the rest: "
+            f"sync_every={enough} or more would hide the rounds"
+        )
+
+
+class BlockingHint:
+    """Recommends `delay="auto"`, once, to a job without a delay."""
+
+    def __init__(self) -> None:
+        self._after_first_round: tuple[float, float] | None = None
+        self._rounds = 0
+        self._is_given = False
+
+    def after_round(self, time: TimeSplit) -> str | None:
+        """Return the hint if it is due."""
+        if self._after_first_round is None:  # that round also waits for workers that started later
+            self._after_first_round = time.training_seconds, time.blocked_seconds
+            return None
+        self._rounds += 1
+        training = time.training_seconds - self._after_first_round[0]
+        blocked = time.blocked_seconds - self._after_first_round[1]
+        total = training + blocked
+        if self._is_given or self._rounds < 2 or total < HINT_AFTER_SECONDS or blocked <= HINT_SHARE * total:
+            return None
+        self._is_given = True
+        return (
+            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: delay='auto' overlaps them "
+            "with training. If they wait for a slower worker, use balance=True"
+        )
