@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from kvstore.compression.codec import Array, Codec, Context, Payload
-from kvstore.compression.conversions import as_float32, largest, saturated
+from kvstore.compression.conversions import as_float32, largest
 from kvstore.compression.kernels.choose import kernels_for
 
 WIDE = (np.float32, np.float64)
@@ -31,9 +31,8 @@ class LazyDifference:
         self.shape, self.size, self.dtype = first.shape, first.size, first.dtype
         self._first, self._second = first.reshape(-1), second.reshape(-1)
 
-    @np.errstate(all="ignore")
     def __getitem__(self, part: slice) -> Array:
-        return self._first[part] - self._second[part]
+        return kernels_for("outer", self._first).subtract(self._first[part], self._second[part])
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
         return np.asarray(self[:], dtype).reshape(self.shape)
@@ -91,4 +90,4 @@ def add_difference(copy: Array, codec: Codec, payload: Payload, ctx: Context, fr
     with np.errstate(over="ignore"):
         (codec.write if from_zero else codec.add)(opened, wide)
     if wide is not copy:
-        copy[...] = saturated(wide, copy.dtype)
+        kernels_for("outer", copy).narrow(wide, copy)

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from kvstore.compression.kernels.choose import kernels_for
 from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
 from kvstore.local_steps.round import Round
@@ -161,7 +162,8 @@ class Fragment:
             if round.borrowed:  # training has not continued, so there is no progress
                 yield key, self.global_weights[key]
             else:
-                yield key, self.global_weights[key] + (host_view(weights[key], key) - sent)
+                kernels = kernels_for("outer", sent)
+                yield key, kernels.rebase(self.global_weights[key], host_view(weights[key], key), sent)
 
     def end_round(self) -> None:
         self.pending = None

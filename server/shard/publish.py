@@ -24,6 +24,7 @@ import numpy as np
 
 from kvstore.compression.codec import Codec, Context, Payload
 from kvstore.compression.copies import LazyDifference, add_difference, encode_difference
+from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.network.messages import ChunkEntry, ValueEntry
 from kvstore.network.messages.data import MissedEntry
@@ -110,10 +111,7 @@ def _restarted(master: Array, rounded: Array, value: Array) -> Array:
     """
     if value.dtype == master.dtype:
         return value
-    wide = value.astype(master.dtype)
-    kept = master - rounded.astype(master.dtype)
-    kept += wide
-    return np.where(kept.astype(value.dtype) == value, kept, wide)
+    return kernels_for("outer", value).keep_remainder(master, rounded, value)
 
 
 def _decoded(codec: Codec, payload: Payload, context: Context) -> Array:

@@ -1,10 +1,12 @@
-"""The kernels of `reference/outer` in numba, each in a single pass. They need float32, or use the reference."""
+"""The kernels of `reference/outer` in numba, each in a single pass. Types other than float32 and bfloat16 use it."""
 
 from __future__ import annotations
 
 import numpy as np
+from ml_dtypes import bfloat16
 
 from kvstore.compression.codec import Array
+from kvstore.compression.kernels.cpu import bfloat
 from kvstore.compression.kernels.cpu.pointers import add_in_any_order, float32, jit, read, uint32, write
 from kvstore.compression.kernels.cpu.vectors import LANES, Memory, Scalar, routine
 from kvstore.compression.kernels.reference import outer as reference
@@ -33,6 +35,12 @@ def _difference(first: Floats, second: Floats, out: Floats) -> np.float32:
         out[i] = value = first[i] - second[i]
         largest = max(largest, uint32(np.float32(value).view(np.uint32) & uint32(0x7FFFFFFF)))
     return np.uint32(largest).view(np.float32)
+
+
+@jit
+def _rebase(base: Floats, current: Floats, origin: Floats, out: Floats) -> None:
+    for i in range(len(out)):
+        out[i] = base[i] + (current[i] - origin[i])
 
 
 @routine
@@ -68,16 +76,49 @@ def _nesterov(value: Floats, grad: Floats, momentum: Floats, factor: np.float32,
 
 
 def squared_distance(first: Array, second: Array) -> float:
+    if first.dtype == second.dtype == bfloat16:
+        return bfloat.squared_distance(first, second)
     if first.dtype != np.float32:
         return reference.squared_distance(first, second)
     return float(_squared_distance(read(first, np.float32, first.size), read(second, np.float32, first.size)))
 
 
 def difference(first: Array, second: Array) -> tuple[Array, float]:
+    if first.dtype == np.float32 and second.dtype == bfloat16:
+        return bfloat.difference(first, second)
     if not first.dtype == second.dtype == np.float32:
         return reference.difference(first, second)
     out = np.empty(first.size, np.float32)
     return out, float(_difference(read(first, np.float32, out.size), read(second, np.float32, out.size), out))
+
+
+def subtract(first: Array, second: Array) -> Array:
+    if first.dtype == second.dtype == bfloat16:
+        return bfloat.subtract(first, second)
+    return reference.subtract(first, second)
+
+
+def rebase(base: Array, current: Array, origin: Array) -> Array:
+    if base.dtype == current.dtype == origin.dtype == bfloat16:
+        return bfloat.rebase(base, current, origin)
+    if not base.dtype == current.dtype == origin.dtype == np.float32:
+        return reference.rebase(base, current, origin)
+    out = np.empty(base.size, np.float32)
+    _rebase(*(read(array.reshape(-1), np.float32, out.size) for array in (base, current, origin)), out)
+    return out.reshape(base.shape)
+
+
+def narrow(wide: Array, target: Array) -> None:
+    if target.dtype == bfloat16 and target.flags.carray:
+        bfloat.narrow(wide, target)
+    else:
+        reference.narrow(wide, target)
+
+
+def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
+    if master.dtype == np.float32 and rounded.dtype == value.dtype == bfloat16:
+        return bfloat.keep_remainder(master, rounded, value)
+    return reference.keep_remainder(master, rounded, value)
 
 
 def copy(source: Array, target: Array) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from kvstore.compression.codec import Array
-from kvstore.compression.conversions import as_float32
+from kvstore.compression.conversions import as_float32, saturated
 from kvstore.compression.kernels.reference.dense import max_abs
 
 _PIECE = 65536  # elements that stay in the L2 cache
@@ -26,6 +26,31 @@ def difference(first: Array, second: Array) -> tuple[Array, float]:
     """Return first - second as float32, and its largest magnitude, which is NaN if an element is."""
     values = as_float32(first - second)
     return values, max_abs(values)
+
+
+@np.errstate(all="ignore")
+def subtract(first: Array, second: Array) -> Array:
+    """Return first - second in their own type."""
+    return first - second
+
+
+def rebase(base: Array, current: Array, origin: Array) -> Array:
+    """Return `base` plus the change from `origin` to `current`. Both operations round to the arrays' type."""
+    return base + (current - origin)
+
+
+def narrow(wide: Array, target: Array) -> None:
+    """Write float32 values to an array of a narrower type, so that finite ones stay finite."""
+    target[...] = saturated(wide, target.dtype)
+
+
+@np.errstate(all="ignore")
+def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
+    """Return `value` plus what rounding took from `master`, or `value` alone where that sum rounds to another one."""
+    wide = value.astype(master.dtype)
+    kept = master - rounded.astype(master.dtype)
+    kept += wide
+    return np.where(kept.astype(value.dtype) == value, kept, wide)
 
 
 def copy(source: Array, target: Array) -> None:
