@@ -351,6 +351,12 @@ class LocalSteps:
         _, starting, ending = self._schedule()
         return bool(starting or ending) or self._catch_up.is_behind
 
+    @property
+    def writes_next(self) -> bool:
+        """Whether the next call of `step` may write the weights. One that only begins a delayed round does not."""
+        _, _, ending = self._schedule()
+        return bool(ending) or self._catch_up.is_behind
+
     def attach(self, rider: Piggyback) -> None:
         """Send a table with the rounds. Every rank must call it at the same point, before its first step."""
         attached = self._fragments.first.piggybacks

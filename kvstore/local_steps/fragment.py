@@ -27,7 +27,7 @@ from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.arrays import host_view
+from kvstore.values.arrays import host_view, is_immutable
 from kvstore.values.contribution import Contribution, PseudoGradient
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
@@ -59,6 +59,8 @@ class Fragment:
         self._detector = UpdateDetector(sync_every)
         self._idle: set[Key] = set()
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
+        self._spare: dict[Key, NDArray] = {}
+        """The last round's snapshot, whose memory the next one reuses: new pages cost more than the copying does."""
 
     def last_start(self, steps: int) -> int:
         """Return the last step count, up to `steps`, at which a round of this fragment is due."""
@@ -76,7 +78,7 @@ class Fragment:
         """
         round = Round({key: host_view(weights[key], key) for key in self.global_weights}, borrowed=True)
         if not borrow:
-            round.copy_borrowed()
+            round.take_snapshot(self._spare)
         gradients = {
             key: PseudoGradient(self._origin(key), value, is_snapshot=not borrow) for key, value in round.sent.items()
         }
@@ -153,7 +155,10 @@ class Fragment:
         return self.pending.left_out
 
     def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
-        """Yield the new global weights plus the worker's progress since its push. A newer external update wins."""
+        """Yield the new global weights plus the worker's progress since its push. A newer external update wins.
+
+        This may already write them to `weights`.
+        """
         round = self.pending
         assert round is not None
         for key, sent in round.sent.items():
@@ -162,10 +167,15 @@ class Fragment:
             if round.borrowed:  # training has not continued, so there is no progress
                 yield key, self.global_weights[key]
             else:
-                kernels = kernels_for("outer", sent)
-                yield key, kernels.rebase(self.global_weights[key], host_view(weights[key], key), sent)
+                current = host_view(weights[key], key)  # their own memory where possible, which saves a copy
+                if is_immutable(weights[key]):
+                    current = current.copy()
+                kernels_for("outer", current).rebase(current, sent, self.global_weights[key])
+                yield key, current
 
     def end_round(self) -> None:
+        if self.pending is not None and self.pending.is_reusable:
+            self._spare = self.pending.sent
         self.pending = None
 
     def reset(self) -> dict[Key, NDArray]:
@@ -183,7 +193,7 @@ class Fragment:
 
     def retain(self, keys: Container[Key]) -> None:
         """Forget all other keys. No round may be in flight."""
-        tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates]
+        tables: list[dict[Key, Any]] = [self.global_weights, self.external_updates, self._spare]
         round = self.pending
         while round is not None:
             tables += round.sent, round.external_updates, round.tolerances
@@ -200,6 +210,7 @@ class Fragment:
             round = round.fallback
         if round is None:
             return {}, updates
+        round.is_reusable = False  # the caller may keep it
         return round.sent, updates
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:

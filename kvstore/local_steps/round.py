@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
+import numpy as np
+
+from kvstore.compression.copies import copy_past_caches
 from kvstore.errors import KVStoreError
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
@@ -43,6 +46,8 @@ class Round:
     """The worker's weights at the time of the push."""
     borrowed: bool = False
     """Whether `sent` is the worker's own memory, which is valid until training continues."""
+    is_reusable: bool = False
+    """Whether `sent` is a snapshot that nothing else refers to."""
     handle: Handle | None = None
     """The exchange, which writes the global weights; None once it was waited for."""
     external_updates: dict[Key, NDArray] = field(default_factory=dict)
@@ -77,6 +82,14 @@ class Round:
     def discard_if_left_out(self) -> None:
         if self.contribution is not None and self.contribution.left_out:
             self.contribution.discard()
+
+    def take_snapshot(self, spare: dict[Key, NDArray]) -> None:
+        """Copy the sent weights. Arrays of the same keys are taken out of `spare`, and overwritten."""
+        for key, array in self.sent.items():
+            snapshot = spare.pop(key) if key in spare else np.empty_like(array)
+            copy_past_caches(array, snapshot)
+            self.sent[key] = snapshot
+        self.borrowed, self.is_reusable = False, True
 
     def copy_borrowed(self) -> None:
         """Copy the sent weights, before training changes them."""

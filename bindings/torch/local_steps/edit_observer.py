@@ -80,9 +80,10 @@ class EditObserver:
         self.detect()
         self._frozen.before_round()
 
-    def after_round(self) -> None:
+    def after_round(self, has_written: bool) -> None:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
-        self.accept()
+        if has_written:
+            self.accept()
         if self._worker.steps % self._worker.sync_every == 0:
             self._in_every_shard(self._edits.end_window)
         self._frozen.after_round()

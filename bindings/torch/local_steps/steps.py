@@ -62,8 +62,9 @@ class ReplicaSteps:
             with self._round(steps_before + 1) as worker:
                 if worker is not None:
                     link.edits.before_round()
+                    writes = worker.writes_next
                     worker.step()
-                    link.edits.after_round()
+                    link.edits.after_round(writes)
                     if self._have_schedulers_stepped() and not worker.awaits_teachers:
                         worker.kvstore.checkpoints.steps.settle()
         else:

@@ -162,6 +162,10 @@ class Worker:
         return self._local.syncs_next
 
     @property
+    def writes_next(self) -> bool:
+        return self._local.writes_next
+
+    @property
     def trained_names(self) -> list[str]:
         return list(self._parameters.tensors)
 
@@ -254,7 +258,10 @@ class Worker:
             self._local.step(self._tensors())
             return
         self._before_round()
+        writes = self.writes_next
         self._local.step(self._tensors())
+        if writes:
+            self._written.update(self._parameters.tensors)
         self._after_round()
         if self.steps % self.sync_every == 0 and self.kvstore.checkpoints.steps.has_copy:
             self._late_schedulers = LateSchedulers(self._registered_state)
@@ -270,6 +277,7 @@ class Worker:
         self.check_stale()
         self._before_round()
         self._local.finish(self._tensors())
+        self._written.update(self._parameters.tensors)
         self._after_round()
 
     def restart(self, steps: int) -> None:
@@ -420,7 +428,6 @@ class Worker:
         self._handover.before_round()
 
     def _after_round(self) -> None:
-        self._written.update(self._parameters.tensors)
         was_left_out = self._local.times_left_out > self._times_left_out
         if was_left_out:
             self._times_left_out = self._local.times_left_out

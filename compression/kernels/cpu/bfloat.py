@@ -72,9 +72,9 @@ def _subtract(first: Bits, second: Bits, out: Bits) -> None:
 
 
 @jit
-def _rebase(base: Bits, current: Bits, origin: Bits, out: Bits) -> None:
-    for i in range(len(out)):
-        out[i] = _narrow_one(_widen(base[i]) + _round(_widen(current[i]) - _widen(origin[i])))
+def _rebase(current: Bits, origin: Bits, base: Bits) -> None:
+    for i in range(len(current)):
+        current[i] = _narrow_one(_widen(base[i]) + _round(_widen(current[i]) - _widen(origin[i])))
 
 
 @jit
@@ -115,10 +115,9 @@ def subtract(first: Array, second: Array) -> Array:
     return out.view(bfloat16).reshape(first.shape)
 
 
-def rebase(base: Array, current: Array, origin: Array) -> Array:
-    out = np.empty(base.size, np.uint16)
-    _rebase(_bits(base, out.size), _bits(current, out.size), _bits(origin, out.size), out)
-    return out.view(bfloat16).reshape(base.shape)
+def rebase(current: Array, origin: Array, base: Array) -> None:
+    size = current.size
+    _rebase(write(current.reshape(-1), bfloat16, size).view(np.uint16), _bits(origin, size), _bits(base, size))
 
 
 def narrow(wide: Array, target: Array) -> None:

@@ -38,9 +38,9 @@ def _difference(first: Floats, second: Floats, out: Floats) -> np.float32:
 
 
 @jit
-def _rebase(base: Floats, current: Floats, origin: Floats, out: Floats) -> None:
-    for i in range(len(out)):
-        out[i] = base[i] + (current[i] - origin[i])
+def _rebase(current: Floats, origin: Floats, base: Floats) -> None:
+    for i in range(len(current)):
+        current[i] = base[i] + (current[i] - origin[i])
 
 
 @routine
@@ -98,14 +98,14 @@ def subtract(first: Array, second: Array) -> Array:
     return reference.subtract(first, second)
 
 
-def rebase(base: Array, current: Array, origin: Array) -> Array:
-    if base.dtype == current.dtype == origin.dtype == bfloat16:
-        return bfloat.rebase(base, current, origin)
-    if not base.dtype == current.dtype == origin.dtype == np.float32:
-        return reference.rebase(base, current, origin)
-    out = np.empty(base.size, np.float32)
-    _rebase(*(read(array.reshape(-1), np.float32, out.size) for array in (base, current, origin)), out)
-    return out.reshape(base.shape)
+def rebase(current: Array, origin: Array, base: Array) -> None:
+    if current.dtype == origin.dtype == base.dtype == bfloat16:
+        bfloat.rebase(current, origin, base)
+    elif current.dtype == origin.dtype == base.dtype == np.float32:
+        inputs = (read(array.reshape(-1), np.float32, current.size) for array in (origin, base))
+        _rebase(write(current.reshape(-1), np.float32, current.size), *inputs)
+    else:
+        reference.rebase(current, origin, base)
 
 
 def narrow(wide: Array, target: Array) -> None:

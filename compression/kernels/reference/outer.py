@@ -34,9 +34,10 @@ def subtract(first: Array, second: Array) -> Array:
     return first - second
 
 
-def rebase(base: Array, current: Array, origin: Array) -> Array:
-    """Return `base` plus the change from `origin` to `current`. Both operations round to the arrays' type."""
-    return base + (current - origin)
+def rebase(current: Array, origin: Array, base: Array) -> None:
+    """Set `current`, which is contiguous, to `base` plus its change since `origin`. Both operations round."""
+    current -= origin
+    current += base
 
 
 def narrow(wide: Array, target: Array) -> None:

@@ -150,6 +150,17 @@ def test_a_wrong_delay_is_refused_with_both_choices(delay):
         kvstore.LocalSteps(kvstore.create("local"), {"w": np.zeros(3, np.float32)}, 10, delay=delay)
 
 
+def test_a_state_dict_keeps_its_snapshot_while_later_rounds_reuse_memory():
+    weights = {"w": np.zeros(10, np.float32)}
+    local, states = kvstore.LocalSteps(kvstore.create("device"), weights, 2, delay=1, outer_momentum=0), []
+    for step in range(1, 11):
+        weights["w"] += 1.0
+        local.step(weights)
+        if step in (4, 8):
+            states.append(local.state_dict())
+    assert [state["sent"]["w"][0] for state in states] == [4, 8]
+
+
 @pytest.fixture
 def may_encode(monkeypatch):
     """No chunk is encoded until this event is set."""

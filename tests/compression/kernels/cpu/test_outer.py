@@ -71,8 +71,10 @@ def test_differences_are_rounded_as_by_the_reference(dtype, are_close, rng):
         current, origin = ((base * rng.uniform(-2, 2, base.size).astype(dtype)) for _ in range(2))
     assert_same_bits(outer.subtract(current, origin), reference.subtract(current, origin))
     assert_same_bits(outer.subtract(current[::3], origin[::3]), reference.subtract(current[::3], origin[::3]))
-    matrices = [array.reshape(256, 256) for array in (base, current, origin)]
-    assert_same_bits(outer.rebase(*matrices), reference.rebase(*matrices))
+    for kernels in (outer, reference):
+        rebased = current.reshape(256, 256).copy()
+        kernels.rebase(rebased, origin.reshape(256, 256), base.reshape(256, 256))
+        assert_same_bits(rebased.reshape(-1), base + (current - origin))
 
 
 def test_the_distance_in_bfloat16_is_that_of_the_rounded_difference(rng):
