@@ -24,7 +24,7 @@ BEST = "load_best_model_at_end, also with joins"
 FEEDBACK, EF21 = "error feedback + outer momentum, spectral merge", "ef21 + round_deadline"
 OWN_KEYS = "keys of your own + several processes per worker"
 
-DELAYED = {"delay": 1, "fragments": 2}
+DELAYED = {"delay": "auto", "fragments": 2}
 BALANCED = {"settings": {"balance": True}}
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}

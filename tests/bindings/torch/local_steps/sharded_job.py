@@ -119,6 +119,14 @@ def check_delay_and_fragments():
     assert_as_without_shards(run)
 
 
+def check_the_automatic_delay():
+    net = machine.wrap(model(0))
+    with training(net, delay="auto") as (optimizer, local):
+        machine.train(net, optimizer, local, 13)
+        local.finish()
+    assert_one_model(net, "auto")
+
+
 def check_balance_with_the_default_compression():
     net = machine.wrap(model(0))
     rows = batch(9, 0)

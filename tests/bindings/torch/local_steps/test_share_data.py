@@ -10,6 +10,7 @@ import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
 from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.round import Stopwatch
 from kvstore.local_steps.sampling.plan import Planner
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.test_catch_up import replace
@@ -27,13 +28,13 @@ SIZE, EVERY = 512, 4
 class Script:
     """`seen` and `rates` are by step. The schedule computes each rate from the last one, and ends at 0."""
 
-    def __init__(self, store, batch_size=4, epochs=2, accumulation=1, **settings):
+    def __init__(self, store, batch_size=4, epochs=2, accumulation=1, every=EVERY, **settings):
         self.net, self.epochs, self.accumulation = torch.nn.Linear(1, 1), epochs, accumulation
         self.seen, self.rates, self.epoch_ends = {}, {}, []
         self.optimizer = torch.optim.SGD(self.net.parameters(), 1.0)
         loader = DataLoader(range(SIZE), batch_size, shuffle=True)
         self.schedule = lr_scheduler.LinearLR(self.optimizer, 1.0, 0.0, epochs * len(loader) // accumulation)
-        self.local = LocalSteps(self.net, EVERY, store, None, optimizer=self.optimizer, **settings)
+        self.local = LocalSteps(self.net, every, store, None, optimizer=self.optimizer, **settings)
         self.loader = self.local.share_data(
             loader, epochs=epochs, scheduler=self.schedule, accumulation_steps=accumulation
         )
@@ -95,8 +96,9 @@ def test_the_others_take_more_steps_for_a_lost_worker(make_job, settings):
     assert rates == sorted(rates, reverse=True) and 0 < rates[-1] < 0.02
 
 
-@pytest.mark.parametrize("settings", [{}, {"delay": 2}])
-def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, settings):
+@pytest.mark.parametrize("settings", [{}, {"delay": 2}, {"delay": "auto", "every": 8}])
+def test_a_joiner_skips_the_past_epochs_and_has_the_rates_of_the_others(make_job, monkeypatch, settings):
+    monkeypatch.setattr(Stopwatch, "seconds", 1e-9)  # the automatic delay is then shorter than the plan assumes
     job = make_job(2, min_workers=2)
     first, _ = job.parallel(lambda store: Script(store, **settings).train(until=82))
     joiner = Script(replace(job, 1), **settings)

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.round import Stopwatch
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -21,7 +22,14 @@ SCHEDULES = [
     {"delay": 1, "fragments": 3},
     {"delay": 2, "fragments": 3},
     {"delay": 5, "fragments": 3},
+    {"delay": "auto", "fragments": 3},
 ]
+
+
+@pytest.fixture(autouse=True)
+def _short_rounds(monkeypatch):
+    """With these, the automatic delay falls from two steps to one."""
+    monkeypatch.setattr(Stopwatch, "seconds", 1e-9)
 
 
 def name(schedule):
