@@ -111,7 +111,8 @@ def _restarted(master: Array, rounded: Array, value: Array) -> Array:
     """
     if value.dtype == master.dtype:
         return value
-    return kernels_for("outer", value).keep_remainder(master, rounded, value)
+    kept: Array = kernels_for("outer", value).keep_remainder(master, rounded, value)
+    return kept
 
 
 def _decoded(codec: Codec, payload: Payload, context: Context) -> Array:
