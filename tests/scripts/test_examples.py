@@ -169,6 +169,6 @@ def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloade
 def test_every_binding_trains_as_well_as_one_process(preloaded: list[str]) -> None:
     """Uncompressed, the weights are the same; compressed, the accuracy is within 2 points."""
     options = ["--seeds", "5", "--epochs", "20", *(f"--python={word}" for word in preloaded)]
-    output = run(*preloaded[1:], "scripts/accuracy/torch_bindings.py", *options, timeout=3000)
+    output = run(*preloaded[1:], "scripts/accuracy/torch_bindings.py", *options, timeout=3000, kernels="auto")
     assert "too far from one process: none" in output
     assert len(re.findall(r"^\| ", output, re.MULTILINE)) == 6

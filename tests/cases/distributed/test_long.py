@@ -40,7 +40,9 @@ def train_long(rounds: int) -> Any:
 
 @pytest.mark.slow
 def test_a_long_job_needs_no_more_than_a_short_one(run_job: Any) -> None:
-    job = run_job(train_long, WORKERS, SERVERS, args={"rounds": ROUNDS}, options=["--dashboard", "off"], timeout=900.0)
+    env = {"KVSTORE_KERNELS": "auto"}  # the default, which users' long jobs have
+    options = ["--dashboard", "off"]
+    job = run_job(train_long, WORKERS, SERVERS, env=env, args={"rounds": ROUNDS}, options=options, timeout=900.0)
     early, late = job.ok()[0]
     assert len(early) == len(late) >= WORKERS + SERVERS
     for name, (memory, files) in late.items():
