@@ -31,9 +31,13 @@ def instances_of(kind: type) -> list[Any]:
 
     `gc.get_objects` would also return a tuple that another thread is still building, and so crash that thread.
     """
-    own = [referrer for referrer in gc.get_referrers(kind) if type(referrer) is kind]
+    kinds = _with_subclasses(kind)
+    return [referrer for referrer in gc.get_referrers(*kinds) if type(referrer) in kinds]  # one pass over the heap
+
+
+def _with_subclasses(kind: type) -> set[type]:
     subclasses: list[type] = type.__subclasses__(kind)
-    return own + [found for subclass in subclasses for found in instances_of(subclass)]
+    return {kind}.union(*map(_with_subclasses, subclasses))
 
 
 def find_optimizers() -> list[Optimizer]:
