@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import importlib
 import os
 import sys
 from pathlib import Path
@@ -239,6 +241,9 @@ class Transformers(Way):
 
     def __init__(self, kv: Any, folder: Path) -> None:
         self.folder, self.step = folder, 0
+        importlib.import_module("transformers.trainer")
+        importlib.import_module("kvstore.bindings.huggingface")
+        gc.freeze()  # each of the many runs collects garbage, and would walk these packages
 
     def advance(self) -> Any:
         return self.step + 1
