@@ -334,7 +334,7 @@ class LocalSteps:
 
     @delay.setter
     def delay(self, steps: int) -> None:
-        self.max_delay = steps
+        self.max_delay, self._auto_delay = steps, None
 
     @property
     def round_deadline(self) -> float | None:
