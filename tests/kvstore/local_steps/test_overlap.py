@@ -1,6 +1,7 @@
 """Rounds overlap with training: `delay="auto"`, its advice, and the encoding in the background."""
 
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -218,3 +219,23 @@ def test_a_codec_that_fails_in_the_background_fails_the_round_on_all_ranks(make_
 
     assert make_job(2, 1).parallel(train) == [([3], [12.0] * 10)] * 2
     assert "a fault of the codec" in caplog.text
+
+
+def test_a_round_is_timed_until_its_result_arrives_not_until_it_is_applied(make_job, may_encode, monkeypatch):
+    now, durations = [0.0], []
+    monkeypatch.setattr("kvstore.local_steps.round.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(AutoDelay, "note_round", lambda _, seconds: durations.append(seconds))
+
+    def train(store):
+        weights = {"w": np.zeros(10, np.float32)}
+        local = kvstore.LocalSteps(store, weights, 3, delay="auto", compression_params=None)
+        for _ in range(3):
+            local.step(weights)
+        now[0] = 2.0
+        may_encode.set()
+        store.barrier()  # waits for the round, and then for an answer of its own
+        now[0] = 9.0
+        local.step(weights)
+
+    make_job(1, 1).parallel(train)
+    assert durations == [2.0]
