@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,6 +19,14 @@ from kvstore.compression.kernels.choose import kernels_for
 
 WIDE = (np.float32, np.float64)
 """Copies of these types are added to directly; narrower ones are converted to float32 and back."""
+
+
+class Difference(NamedTuple):
+    """What was added to one chunk of a copy."""
+
+    codec: str
+    payload: Payload
+    context: Context
 
 
 class LazyDifference:

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
+from kvstore.compression.copies import Difference
 from kvstore.errors import NotSupportedError, public
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
@@ -95,6 +96,10 @@ class KVStore(BaseStore):
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         """After `broadcast`, return the flat copy that compressed pulls build on, if any; see `HeldCopy.lend`."""
+        return None
+
+    def take_pulled_differences(self, key: Key) -> list[Difference] | None:
+        """Return what pulls have added to the borrowed copy since the last call; None if that is not all."""
         return None
 
     def mark_averaged(self, *keys: Key) -> None:

@@ -17,8 +17,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -33,6 +35,8 @@ SLAB = 2**23
 """The most elements that are processed at once, unless one chunk has more. This bounds the scratch memory."""
 _SLABS_OF_TERMS = 2
 """Decoding takes half the scratch memory of encoding, so the terms of a sum are decoded in slabs of twice the size."""
+_PLANS = 512
+"""This many layouts keep their plan. Layers of the same shapes share one."""
 
 
 class Encoded(NamedTuple):
@@ -212,6 +216,17 @@ class Batch:
             groups.append(_Group(positions, coder, params.type != "none" and feedback_enabled(make_codec(params))))
         lengths = [ctx.n for ctx in layout]
         return _Slab(chunks, slice(start, start + sum(lengths)), lengths, groups)
+
+
+def planned(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> Batch:
+    """Return a `Batch` of these chunks, which callers with the same layout share."""
+    return _plan(tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks), device)
+
+
+@lru_cache(maxsize=_PLANS)
+def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]], ...], device: torch.device) -> Batch:
+    chunks = [(params, Context("", n, offset=at, shape=shape, dtype=dtype)) for params, n, at, shape, dtype in layout]
+    return Batch(chunks, device)
 
 
 def all_finite(flat: Tensor) -> Tensor:

@@ -11,7 +11,6 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -19,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from kvstore.compression.batched.batch import SLAB, Batch
+from kvstore.compression.batched.batch import SLAB, planned
 from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.slots import from_slot, supports
 from kvstore.compression.batched.transfers import to_host
@@ -34,8 +33,6 @@ from kvstore.shared_types import Key
 from kvstore.validation import FLOAT32_MAX
 
 _UNCOMPRESSED = NoneParams()
-_PLANS = 256
-"""This many layouts keep their plan. Layers of the same shapes share one."""
 
 
 class Gradient(NamedTuple):
@@ -100,12 +97,6 @@ def _runs(gradients: Sequence[Gradient]) -> Iterator[list[Gradient]]:
     yield run
 
 
-@lru_cache(maxsize=_PLANS)
-def _plan(layout: tuple[tuple[Params, int, int, tuple[int, ...], np.dtype[Any]], ...], device: torch.device) -> Batch:
-    chunks = [(params, Context("", n, offset=at, shape=shape, dtype=dtype)) for params, n, at, shape, dtype in layout]
-    return Batch(chunks, device)
-
-
 class _EncodedRun:
     """Keys of one device and dtype, encoded there. `packed` has all that the host needs: some numbers, then the slots.
 
@@ -118,8 +109,7 @@ class _EncodedRun:
         self._values = [gradient.tensor.detach().reshape(-1) for gradient in run]
         flat = joined(self._values).contiguous()
         chunks = [(g.params if g.codec else _UNCOMPRESSED, ctx) for g in run for ctx in g.contexts()]
-        layout = tuple((params, ctx.n, ctx.offset, ctx.shape, ctx.dtype) for params, ctx in chunks)
-        self._batch, self._contexts = _plan(layout, flat.device), [ctx for _, ctx in chunks]
+        self._batch, self._contexts = planned(chunks, flat.device), [ctx for _, ctx in chunks]
         residual = _copy_of_residuals(run, flat) if any(gradient.feedback for gradient in run) else None
         with assuming_live_rows(not exact) as self._assumptions:
             data, self._slot_sizes = self._batch.encode(flat, self._contexts, residual)

@@ -25,6 +25,12 @@ THRESHOLD_BYTES = 4
 _UNCOMPRESSED = NoneParams()
 
 
+class ReceivedContext(Context, frozen=True, eq=False):
+    """For a payload whose sender's context is unknown. `stream` is that of the payload's meta."""
+
+    stream: int = 0
+
+
 def supports(params: Params, dtype: np.dtype[Any]) -> bool:
     """Return whether chunks with these parameters and of this dtype have slots."""
     return params.type in CODECS and not params.momentum and dtype.type.__name__ in DTYPES
@@ -65,4 +71,6 @@ def from_slot(params: Params, slot: Array, ctx: Context) -> Payload:
 
 def rotation_key(ctx: Context) -> int:
     """Return the key of the Philox stream from which EDEN draws this chunk's rotation."""
+    if isinstance(ctx, ReceivedContext):
+        return ctx.stream
     return stream_key(ctx.seed, Purpose.ROTATION, ctx.rank, ctx.key, ctx.earlier + ctx.round)

@@ -22,7 +22,7 @@ from kvstore.distributed.rows.key import RowKey
 from kvstore.distributed.rows.parts import RowPush
 from kvstore.errors import ConfigError, NonFiniteError
 from kvstore.shared_types import Key
-from kvstore.values.contribution import Contribution, Exempt, PseudoGradient
+from kvstore.values.contribution import Contribution, DevicePseudoGradient, Exempt, PseudoGradient
 from kvstore.values.dtypes import is_float
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import LeftOut
@@ -68,7 +68,9 @@ def _dense_pushes(
         if policy is not None:
             params = policy.params_for(key.key, key.elements, key.dtype)
         value = arrays[0]
-        if not isinstance(value, MachineSum):
+        if isinstance(value, DevicePseudoGradient):
+            gradients.append(_Gradient(key, [value.array], params))
+        elif not isinstance(value, MachineSum):
             gradients.append(_Gradient(key, arrays, params))
         elif value.workers:
             gradients.append(_Gradient(key, [value.array], _for_sum(params, value.workers), value.workers))
@@ -118,7 +120,8 @@ def _prepare_gradients(gradients: Sequence[_Gradient], on_device: bool) -> list[
 def _note_contribution(dense: Mapping[DistKey, Sequence[Any]], policy: CompressionPolicy | None) -> Contribution | None:
     """Give the keys the contribution that their call is, if any. Servers cannot do without an accumulating push."""
     values = (arrays[0] for arrays in dense.values())
-    contribution = next((value.contribution for value in values if isinstance(value, PseudoGradient)), None)
+    pseudo_gradients = (value for value in values if isinstance(value, PseudoGradient | DevicePseudoGradient))
+    contribution = next((value.contribution for value in pseudo_gradients), None)
     if contribution and policy and any(make_codec(params).accumulates for params in policy.all_params()):
         contribution = None
     for key, arrays in dense.items():

@@ -7,7 +7,7 @@ import numpy.typing as npt
 from msgspec import structs
 
 from kvstore.compression.codec import Codec, Context, Payload
-from kvstore.compression.copies import add_difference
+from kvstore.compression.copies import Difference, add_difference
 from kvstore.compression.registry import codec_named
 from kvstore.errors import ProtocolError, UnknownNameError
 from kvstore.network.messages import ChunkEntry, ValueEntry
@@ -27,6 +27,10 @@ class Receiver:
 
     def lend(self) -> NDArray | None:
         """Return the copy of the value, if this receiver keeps one."""
+        return None
+
+    def take_differences(self) -> list[Difference] | None:
+        """Return what pulls have added to the lent copy since the last call; None if that is not all that changed."""
         return None
 
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
@@ -70,6 +74,8 @@ class HeldCopy(Receiver):
         self._lent = False
         self._detached: dict[int, NDArray] = {}
         """The chunks that have moved out of `_values`, because it is lent and a pull had another target."""
+        self._added: dict[int, Difference] | None = None
+        """By chunk, for `take_differences`. None until its first call, so other borrowers keep no payloads."""
 
     def version(self, chunk: int) -> int:
         """Return the version of a chunk that is here, 0 for none."""
@@ -85,6 +91,12 @@ class HeldCopy(Receiver):
         self._lent = True
         return self._values
 
+    def take_differences(self) -> list[Difference] | None:
+        added, self._added = self._added, {}
+        if added is None or self._detached or not self._lent:
+            return None
+        return [added[chunk] for chunk in sorted(added)]
+
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
         return structs.replace(entry, held=self.version(entry.chunk))
 
@@ -98,6 +110,7 @@ class HeldCopy(Receiver):
         self.late |= value.late
         chunk, out = value.asked.chunk, target.view(self._dtype)
         held, context = self.version(chunk), self._context(chunk)
+        is_difference = value.codec != "none" and value.base == held != 0 and not value.missed
         if value.version == held and chunk in self._payloads:
             add_difference(out, *self._payloads[chunk], context, from_zero=True)
         elif value.version == held:
@@ -125,6 +138,13 @@ class HeldCopy(Receiver):
         else:
             raise _refused(value, f"it is a delta against version {value.base}, but this worker has version {held}")
         self._versions[chunk] = value.version
+        if self._added is None or value.version == held:
+            return
+        if is_difference and chunk not in self._added:
+            payload = Payload(np.frombuffer(frame, np.uint8).copy(), value.meta)
+            self._added[chunk] = Difference(value.codec, payload, context)
+        else:
+            self._added = None
 
     def _context(self, chunk: int) -> Context:
         start, stop = chunk_range(chunk, self._elements, self._chunk_elements)

@@ -17,6 +17,7 @@ from typing import Any, cast
 from kvstore.checkpoint.format import USER_STATE
 from kvstore.checkpoint.registry import Entry
 from kvstore.compression.codec import Params
+from kvstore.compression.copies import Difference
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls, lending
@@ -210,6 +211,9 @@ class DistStore(KVStore):
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         return self._keys[key].receiver.lend()
+
+    def take_pulled_differences(self, key: Key) -> list[Difference] | None:
+        return self._keys[key].receiver.take_differences()
 
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]

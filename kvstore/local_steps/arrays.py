@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Mapping
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from kvstore.compression.conversions import is_tensor
 from kvstore.compression.copies import copy_past_caches
+from kvstore.compression.registry import feedback_enabled, make_codec, parse_params
 from kvstore.errors import ArrayError
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -25,6 +27,9 @@ from kvstore.values.arrays import (
 )
 from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
 from kvstore.values.keys import mirrored, single_values
+
+if TYPE_CHECKING:
+    from kvstore.local_steps.device import DeviceWeights
 
 
 def flatten(arrays: Mapping[Any, Any]) -> dict[Key, Any]:
@@ -76,6 +81,20 @@ def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:
         key: host_view(out, key).copy() if borrowed[key] is None else borrowed[key].reshape(describe(out, key).shape)
         for key, out in outs.items()
     }
+
+
+def device_weights(
+    kv: KVStore, named: Mapping[Key, Any], compression_params: Mapping[str, Any] | str | None, has_delay: bool
+) -> DeviceWeights | None:
+    """Return what runs the rounds on a GPU; None if these settings would copy whole weights to the host anyway."""
+    if compression_params is None or not kv.type.startswith("dist") or not any(map(is_tensor, named.values())):
+        return None
+    params = parse_params(compression_params)
+    if params.type != "balanced" or params.momentum or feedback_enabled(make_codec(params)):
+        return None
+    from kvstore.local_steps.device import DeviceWeights  # imports PyTorch
+
+    return DeviceWeights(kv, has_delay)
 
 
 def checksum(arrays: Iterable[NDArray]) -> int:

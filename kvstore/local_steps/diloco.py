@@ -37,7 +37,7 @@ from msgspec import Meta
 
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
-from kvstore.local_steps.arrays import flatten, validate, write
+from kvstore.local_steps.arrays import device_weights, flatten, validate, write
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.catch_up import CatchUp
 from kvstore.local_steps.fragment import Fragment
@@ -108,6 +108,7 @@ class LocalSteps:
         balance: bool = False,
         round_deadline: float | str | timedelta | None = None,
         outlier_factor: float | None = OUTLIER_FACTOR,
+        cpu_offload: bool = False,
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
@@ -134,6 +135,9 @@ class LocalSteps:
             outlier_factor: with three or more workers, a round leaves out a pseudo-gradient that is not finite, or
                 whose norm is this many times the median. That worker continues from the global weights, and its
                 `times_left_out` rises. With None, no worker is left out.
+            cpu_offload: True copies PyTorch weights from a GPU to the host in each round, and takes no device memory.
+                By default rounds run on the GPU if twice the weights, with a `delay` three times, fit into half of
+                its free memory. Workers may differ in this.
             every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:
@@ -153,6 +157,7 @@ class LocalSteps:
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
         outlier_factor = check_outlier_factor(outlier_factor)
+        cpu_offload = convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps")
         schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
         deadline = deadline_seconds(round_deadline, compression_params)
         check_equal_on_all_ranks(
@@ -177,7 +182,8 @@ class LocalSteps:
         if balance:
             self._balancer = Balancer(every, kv.rank, kv.num_workers)
             self._balancer.define(kv)
-        self._fragments = Partition(kv, named, fragments, every, outlier_factor)
+        device = None if cpu_offload else device_weights(kv, named, compression_params, self.max_delay > 0)
+        self._fragments = Partition(kv, named, fragments, every, outlier_factor, device)
         if self._balancer is not None:
             self._fragments.first.piggybacks.append(self._balancer)
         self._time = TimeSplit(time.monotonic())

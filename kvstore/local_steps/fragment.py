@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,9 +28,12 @@ from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view, is_immutable
-from kvstore.values.contribution import Contribution, PseudoGradient
+from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
+
+if TYPE_CHECKING:
+    from kvstore.local_steps.device import DeviceWeights
 
 
 class Fragment:
@@ -43,6 +46,7 @@ class Fragment:
         offset: int,
         sync_every: int,
         outlier_factor: float | None,
+        device: DeviceWeights | None,
     ) -> None:
         self.global_weights = global_weights
         """Only pulls may write these arrays: they may be the store's own copy."""
@@ -56,6 +60,7 @@ class Fragment:
         self._kv = kv
         self._sync_every = sync_every
         self._outlier_factor = outlier_factor
+        self._device = device
         self._detector = UpdateDetector(sync_every)
         self._idle: set[Key] = set()
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
@@ -67,7 +72,8 @@ class Fragment:
         return steps - (steps - self.offset) % self._sync_every
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
-        norms = (distance(self._origin(key), host_view(weights[key], key)) for key in self.global_weights)
+        origins = {key: host_view(self._origin(key), key) for key in self.global_weights}
+        norms = (distance(origin, host_view(weights[key], key)) for key, origin in origins.items())
         self._detector.first_step_norm = math.hypot(*norms)
 
     def start_round(self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], *, borrow: bool) -> None:
@@ -76,12 +82,14 @@ class Fragment:
         With `borrow`, the round refers to the memory of `weights`. If it is still pending when training continues, call
         its `copy_borrowed` first. Otherwise it takes a snapshot, which the store encodes in the background.
         """
-        round = Round({key: host_view(weights[key], key) for key in self.global_weights}, borrowed=True)
+        on_device = self._on_device(weights, self.global_weights)
+        sent = {
+            key: on_device[key] if key in on_device else host_view(weights[key], key) for key in self.global_weights
+        }
+        round = Round(sent, borrowed=True)
         if not borrow:
             round.take_snapshot(self._spare)
-        gradients = {
-            key: PseudoGradient(self._origin(key), value, is_snapshot=not borrow) for key, value in round.sent.items()
-        }
+        gradients = self._pseudo_gradients(round, on_device)
         norms = {key: gradient.norm for key, gradient in gradients.items()}
         self._detector.observe(math.hypot(*norms.values()), steps)
 
@@ -157,12 +165,17 @@ class Fragment:
     def result(self, weights: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
         """Yield the new global weights plus the worker's progress since its push. A newer external update wins.
 
-        This may already write them to `weights`.
+        This may already write them to `weights`. Those on a device are only written.
         """
         round = self.pending
         assert round is not None
-        for key, sent in round.sent.items():
-            if key in self.external_updates:
+        keys = [key for key in round.sent if key not in self.external_updates]
+        on_device = self._on_device(weights, keys)
+        if self._device is not None and on_device:
+            global_weights = self._device.global_weights(self.global_weights, on_device)
+            self._device.apply(on_device, global_weights, None if round.borrowed else round.sent)
+        for key in keys:
+            if key in on_device:
                 continue
             if round.borrowed:  # training has not continued, so there is no progress
                 yield key, self.global_weights[key]
@@ -170,12 +183,12 @@ class Fragment:
                 current = host_view(weights[key], key)  # their own memory where possible, which saves a copy
                 if is_immutable(weights[key]):
                     current = current.copy()
-                kernels_for("outer", current).rebase(current, sent, self.global_weights[key])
+                kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), self.global_weights[key])
                 yield key, current
 
     def end_round(self) -> None:
         if self.pending is not None and self.pending.is_reusable:
-            self._spare = self.pending.sent
+            self._spare = {key: array for key, array in self.pending.sent.items() if isinstance(array, np.ndarray)}
         self.pending = None
 
     def reset(self) -> dict[Key, NDArray]:
@@ -211,7 +224,7 @@ class Fragment:
         if round is None:
             return {}, updates
         round.is_reusable = False  # the caller may keep it
-        return round.sent, updates
+        return {key: host_view(array, key) for key, array in round.sent.items()}, updates
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:
         """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""
@@ -230,19 +243,38 @@ class Fragment:
     def _select(self, arrays: Mapping[Key, Any]) -> dict[Key, NDArray]:
         return {key: host_view(arrays[key], key) for key in self.global_weights if key in arrays}
 
-    def _origin(self, key: Key) -> NDArray:
+    def _on_device(self, weights: Mapping[Key, Any], keys: Iterable[Key]) -> dict[Key, Any]:
+        """Return the weights of those keys whose rounds run on a device."""
+        selected = {} if self._device is None else self._device.select(weights)
+        return {key: selected[key] for key in keys if key in selected}
+
+    def _pseudo_gradients(
+        self, round: Round, on_device: Mapping[Key, Any]
+    ) -> dict[Key, PseudoGradient | DevicePseudoGradient]:
+        origins = {key: self._origin(key) for key in round.sent}
+        gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
+        if self._device is not None and on_device:
+            from_global = {key: on_device[key] for key in on_device if origins[key] is self.global_weights[key]}
+            origins |= self._device.global_weights(self.global_weights, from_global)
+            gradients |= self._device.pseudo_gradients(origins, {key: round.sent[key] for key in on_device})
+        for key, sent in round.sent.items():
+            if key not in on_device:
+                gradients[key] = PseudoGradient(host_view(origins[key], key), sent, is_snapshot=not round.borrowed)
+        return {key: gradients[key] for key in round.sent}  # all workers push in the same order
+
+    def _origin(self, key: Key) -> Any:
         """Return the weights from which the next pseudo-gradient counts."""
         if key in self.external_updates:
             return self.external_updates[key]
         return self.pushed_weights(key)
 
-    def pushed_weights(self, key: Key) -> NDArray:
+    def pushed_weights(self, key: Key) -> Any:
         """Return the weights up to which the servers have this worker's progress."""
         if self.pending is not None and key in self.pending.sent:
             return self.pending.sent[key]
         return self.global_weights[key]
 
-    def _contribution(self, sent: Mapping[Key, NDArray], norms: Mapping[Key, float]) -> Contribution | None:
+    def _contribution(self, sent: Mapping[Key, Any], norms: Mapping[Key, float]) -> Contribution | None:
         """Return what the servers need to tell whether this worker is faulty; None if they do not check.
 
         Without that check, a contribution that is not finite aborts the round, since no other worker sends one.
@@ -255,7 +287,7 @@ class Fragment:
         contribution = Contribution(Magnitude(math.hypot(*norms.values()), self.local_steps, factor))
         if non_finite:
             key = non_finite[0]
-            count = int(np.count_nonzero(~np.isfinite(sent[key])))
+            count = int(np.count_nonzero(~np.isfinite(host_view(sent[key], key))))
             text = f"key {key!r}, rank {self._kv.rank}: the pseudo-gradient is NaN or infinite"
             contribution.error = NonFiniteError(text, key=key, rank=self._kv.rank, count=count)
         return contribution

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvstore.errors import is_aborted
 from kvstore.local_steps.arrays import broadcast, checksum
@@ -14,6 +14,9 @@ from kvstore.store import KVStore
 from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
 
+if TYPE_CHECKING:
+    from kvstore.local_steps.device import DeviceWeights
+
 
 class Partition:
     """Assigns the arrays round-robin to `count` fragments, whose rounds are evenly staggered.
@@ -23,7 +26,13 @@ class Partition:
     """
 
     def __init__(
-        self, kv: KVStore, arrays: Mapping[Key, Any], count: int, sync_every: int, outlier_factor: float | None
+        self,
+        kv: KVStore,
+        arrays: Mapping[Key, Any],
+        count: int,
+        sync_every: int,
+        outlier_factor: float | None,
+        device: DeviceWeights | None,
     ) -> None:
         """All ranks call it, and get rank 0's values as their global weights."""
         self._kv = kv
@@ -31,7 +40,8 @@ class Partition:
         self._fragments = []
         for index in range(count):
             offset = index * sync_every // count
-            self._fragments.append(Fragment(kv, dict(items[index::count]), offset, sync_every, outlier_factor))
+            global_weights = dict(items[index::count])
+            self._fragments.append(Fragment(kv, global_weights, offset, sync_every, outlier_factor, device))
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
         """Those of the last `load_state`, for piggybacks that are attached after it."""

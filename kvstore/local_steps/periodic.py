@@ -97,7 +97,7 @@ class PeriodicSteps:
             if fragment is self._fragments.first:
                 continue
             for key in fragment.global_weights:
-                pushed = fragment.pushed_weights(key)
+                pushed = host_view(fragment.pushed_weights(key), key)
                 dtype = np.float64 if pushed.dtype == np.float64 else np.float32
                 progress[_name(key)] = np.asarray(host_view(weights[key], key).astype(dtype) - pushed.astype(dtype))
         return progress

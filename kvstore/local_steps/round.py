@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 
@@ -42,8 +43,8 @@ class Stopwatch:
 class Round:
     """A round that this worker has pushed, and whose result it has not applied yet."""
 
-    sent: dict[Key, NDArray]
-    """The worker's weights at the time of the push."""
+    sent: dict[Key, Any]
+    """The worker's weights at the time of the push: host arrays, or tensors where the round runs on a device."""
     borrowed: bool = False
     """Whether `sent` is the worker's own memory, which is valid until training continues."""
     is_reusable: bool = False
@@ -86,6 +87,9 @@ class Round:
     def take_snapshot(self, spare: dict[Key, NDArray]) -> None:
         """Copy the sent weights. Arrays of the same keys are taken out of `spare`, and overwritten."""
         for key, array in self.sent.items():
+            if not isinstance(array, np.ndarray):
+                self.sent[key] = array.clone()
+                continue
             snapshot = spare.pop(key) if key in spare else np.empty_like(array)
             copy_past_caches(array, snapshot)
             self.sent[key] = snapshot
@@ -94,5 +98,5 @@ class Round:
     def copy_borrowed(self) -> None:
         """Copy the sent weights, before training changes them."""
         if self.borrowed:
-            self.sent = {key: array.copy() for key, array in self.sent.items()}
-            self.borrowed = False
+            self.take_snapshot({})
+            self.is_reusable = False  # a job without a delay has no use for the memory

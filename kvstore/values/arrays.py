@@ -18,6 +18,7 @@ from kvstore.compression.conversions import moved_to
 from kvstore.compression.copies import LazyDifference
 from kvstore.errors import ArrayError, NotSupportedError
 from kvstore.shared_types import Key
+from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import DTYPES, DType, NDArray, accumulator, is_float, named_dtype, stored_dtype
 from kvstore.values.machine_sum import MachineSum
 
@@ -73,7 +74,7 @@ def describe(array: Any, key: Key) -> Template:
     """
     if isinstance(array, LazyDifference):
         return Template(array.shape, array.dtype)
-    if isinstance(array, MachineSum):
+    if isinstance(array, MachineSum | DevicePseudoGradient):
         return describe(array.array, key)
     kind = _kind(array, key)
     if kind in ("torch", "cupy", "jax"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -50,3 +51,12 @@ class PseudoGradient(LazyDifference):
         super().__init__(first, second)
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
+
+
+@dataclass(eq=False)
+class DevicePseudoGradient:
+    """The same for weights on a GPU. `array` is the difference, a PyTorch tensor that the store encodes there."""
+
+    array: Any
+    norm: float
+    contribution: Contribution | None = None

@@ -102,6 +102,7 @@ class LocalSteps:
         sync_frozen: bool | None = True,
         detect_edits: bool = True,
         weight_copies: Names = None,
+        cpu_offload: bool = False,
     ) -> None:
         """Args:
             model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
@@ -139,7 +140,7 @@ class LocalSteps:
             "every": every, "sync_every": sync_every, "outer_lr": outer_lr, "outer_momentum": outer_momentum,
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
             "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
-            "round_deadline": round_deadline, "outlier_factor": outlier_factor,
+            "round_deadline": round_deadline, "outlier_factor": outlier_factor, "cpu_offload": cpu_offload,
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)

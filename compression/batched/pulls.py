@@ -1,0 +1,83 @@
+"""Adds pulled differences to copies on a PyTorch device, so that only encoded bytes are copied to it.
+
+The result has the same bits as that of `copies.add_difference` on the host, which has also validated the payloads.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from kvstore.compression.batched.batch import SLAB, planned
+from kvstore.compression.batched.slots import ReceivedContext, slot_params
+from kvstore.compression.codec import Params
+from kvstore.compression.codecs.balanced import BalancedParams, columns_of
+from kvstore.compression.copies import Difference
+
+
+class Update(NamedTuple):
+    """The encoded difference of one chunk. `target` is that chunk of the copy."""
+
+    target: Tensor
+    params: Params
+    context: ReceivedContext
+    data: np.ndarray
+
+
+def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] | None:
+    """Match a key's differences with its contiguous copy. Return None unless all can be decoded on the device."""
+    flat, shape, updates = copy.view(-1), tuple(copy.shape), []
+    for codec, payload, ctx in differences:
+        meta = payload.meta
+        if codec != "balanced" or meta.get("whole") != 1 or meta["columns"] != columns_of(shape):
+            return None
+        params = BalancedParams(bits=meta["bits"], block=meta["block"])
+        context = ReceivedContext(
+            ctx.key, ctx.n, ctx.chunk, ctx.offset, dtype=ctx.dtype, shape=shape, stream=meta["stream"]
+        )
+        if slot_params(params, context) is not params:  # so small that a `Batch` expects it uncompressed
+            return None
+        updates.append(Update(flat[ctx.offset : ctx.offset + ctx.n], params, context, payload.data))
+    return updates
+
+
+def apply_updates(updates: Iterable[Update]) -> None:
+    """Add the decoded differences to their targets, without waiting for the device."""
+    alike = defaultdict(list)
+    for update in updates:
+        alike[update.target.device, update.target.dtype].append(update)
+    for group in alike.values():
+        for run in _runs(group):
+            _apply(run)
+
+
+def _runs(updates: list[Update]) -> Iterator[list[Update]]:
+    """Yield at most `SLAB` elements at a time, which bounds the scratch memory."""
+    run: list[Update] = []
+    elements = 0
+    for update in updates:
+        if run and elements + update.context.n > SLAB:
+            yield run
+            run, elements = [], 0
+        run.append(update)
+        elements += update.context.n
+    yield run
+
+
+def _apply(run: list[Update]) -> None:
+    targets = [update.target for update in run]
+    contexts = [update.context for update in run]
+    batch = planned([(update.params, update.context) for update in run], targets[0].device)
+    data = torch.from_numpy(np.concatenate([update.data for update in run]))
+    values = torch.empty(batch.n, dtype=torch.float32, device=batch.device)
+    batch.decode(data, contexts, values, [update.data.size for update in run])
+    values += torch.cat(targets)
+    if targets[0].dtype != torch.float32:  # finite values stay finite
+        largest = torch.finfo(targets[0].dtype).max
+        values = torch.where(values.isinf(), values, values.clamp(-largest, largest)).to(targets[0].dtype)
+    torch._foreach_copy_(targets, values.split([context.n for context in contexts]))

@@ -1,0 +1,130 @@
+"""Rounds of weights that are on a GPU: only encoded bytes are copied between the device and the host.
+
+The global weights stay in host memory, where pulls, checkpoints and recovery use them. The device has a copy of them,
+which follows by decoding the same payloads. Whatever else changes the global weights causes an upload.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from kvstore.compression.batched.pulls import Update, apply_updates, updates_of
+from kvstore.compression.batched.transfers import to_host
+from kvstore.compression.kernels.choose import encodes_on_device
+from kvstore.shared_types import Key
+from kvstore.store import KVStore
+from kvstore.values.arrays import torch_tensor
+from kvstore.values.contribution import DevicePseudoGradient
+from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
+
+SHARE_OF_FREE_MEMORY = 0.5
+"""The rest is left for scratch memory, and for batches that are larger than those so far."""
+_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+_PINNED_BYTES = 1 << 20
+"""Smaller uploads do not block. Larger ones are rare, and PyTorch would keep their pinned memory."""
+
+
+class DeviceWeights:
+    """The device's copy of the global weights, and the arithmetic of a round on that device."""
+
+    def __init__(self, kv: KVStore, has_delay: bool) -> None:
+        self._kv = kv
+        self._models = 3 if has_delay else 2
+        """The copy, the pseudo-gradient while it is encoded, and the snapshot."""
+        self._copies: dict[Key, Tensor] = {}
+        self._weight_bytes: Counter[torch.device] = Counter()
+        self._has_room: dict[torch.device, bool] = {}
+
+    def select(self, weights: Mapping[Key, Any]) -> dict[Key, Tensor]:
+        """Return those of all the model's weights whose rounds run on their device."""
+        tensors = {key: weight.detach() for key, weight in weights.items() if _is_supported(weight)}
+        weight_bytes: Counter[torch.device] = Counter()
+        for tensor in tensors.values():
+            weight_bytes[tensor.device] += tensor.nbytes
+        for device, size in weight_bytes.items():
+            if size > self._weight_bytes[device]:
+                self._weight_bytes[device] = size
+                self._has_room[device] = _has_room(device, self._models * size)
+        selected = {key: tensor for key, tensor in tensors.items() if self._has_room[tensor.device]}
+        self._copies = {key: copy for key, copy in self._copies.items() if _is_like(copy, selected.get(key))}
+        return selected
+
+    def global_weights(self, on_host: Mapping[Key, NDArray], weights: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
+        """Return the global weights of these keys on their devices. No pull of them may be in flight."""
+        updates: list[Update] = []
+        current = {}
+        for key, weight in weights.items():
+            differences = self._kv.take_pulled_differences(key)
+            copy = self._copies.pop(key, None)  # after an error, it is uploaded again
+            found = None if copy is None or differences is None else updates_of(copy, differences)
+            if copy is None or found is None:
+                copy = _beside(weight, on_host[key])
+            else:
+                updates += found
+            current[key] = copy
+        apply_updates(updates)
+        self._copies |= current
+        return current
+
+    @staticmethod
+    def pseudo_gradients(origins: Mapping[Key, Any], sent: Mapping[Key, Tensor]) -> dict[Key, DevicePseudoGradient]:
+        """Return `origins - sent`. This waits once for each device, to read the norms."""
+        gradients = {}
+        for device in {tensor.device for tensor in sent.values()}:
+            keys = [key for key, tensor in sent.items() if tensor.device == device]
+            starts = [_beside(sent[key], origins[key]) for key in keys]
+            differences = torch._foreach_sub(starts, [sent[key] for key in keys])
+            (norms,) = to_host([torch.stack(torch._foreach_norm(differences, 2, torch.float32))])
+            for key, difference, norm in zip(keys, differences, norms.tolist(), strict=True):
+                gradients[key] = DevicePseudoGradient(difference, norm)
+        return gradients
+
+    @staticmethod
+    def apply(
+        weights: Mapping[Key, Tensor], global_weights: Mapping[Key, Tensor], sent: Mapping[Key, Any] | None
+    ) -> None:
+        """Set the weights to the global ones, plus their progress since `sent` if that is given."""
+        targets = list(weights.values())
+        results = [global_weights[key] for key in weights]
+        if sent is None:
+            torch._foreach_copy_(targets, results)
+        else:
+            torch._foreach_sub_(targets, [_beside(weight, sent[key]) for key, weight in weights.items()])
+            torch._foreach_add_(targets, results)
+
+
+def _is_supported(weight: Any) -> bool:
+    """Not MPS: it flushes subnormal numbers, so its copy would differ from the other workers' weights."""
+    return encodes_on_device(weight) and weight.is_cuda and weight.dtype in _DTYPES and weight.numel() > 0
+
+
+def _is_like(copy: Tensor, weight: Tensor | None) -> bool:
+    return weight is not None and (copy.device, copy.dtype, copy.shape) == (weight.device, weight.dtype, weight.shape)
+
+
+def _has_room(device: torch.device, needed: int) -> bool:
+    """Call it after training steps. PyTorch's allocator then holds their peak, which the driver counts as used."""
+    free, _ = torch.cuda.mem_get_info(device)
+    if needed <= SHARE_OF_FREE_MEMORY * free:
+        return True
+    log.warning(
+        "rounds on %s would take %.2f GB, more than half of its free %.2f GB, so they copy the weights to the host "
+        "instead. cpu_offload=True does so without this warning", device, needed / 1e9, free / 1e9,
+    )  # fmt: skip
+    return False
+
+
+def _beside(weight: Tensor, value: Tensor | NDArray) -> Tensor:
+    """Return a value on the weight's device. One from the host is copied."""
+    tensor = value if isinstance(value, Tensor) else torch_tensor(value)
+    if tensor.is_cpu and tensor.nbytes <= _PINNED_BYTES:
+        return tensor.pin_memory().to(weight.device, non_blocking=True)
+    return tensor.to(weight.device)
