@@ -72,8 +72,10 @@ class Diloco(MomentumRule[DilocoParams]):
         return kernels.nesterov(value, grad, state["momentum"], factor, number(rates.lr))
 
 
-MOMENTUM_MIN_STEPS = 50
+MOMENTUM_MIN_STEPS = 30
 """With fewer steps between rounds, there is no outer momentum unless it is asked for."""
+DILOCO_MOMENTUM_MIN_STEPS = 50
+"""The same for DiLoCo's 0.9, which a given `outer_lr` implies."""
 DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.5, momentum_warmup=16, merge="spectral")
 _WITHOUT_MOMENTUM = make_spec(DEFAULT, momentum=0.0, momentum_warmup=None)
 
@@ -111,7 +113,7 @@ def outer_optimizer(
         default = _WITHOUT_MOMENTUM if sync_every < MOMENTUM_MIN_STEPS else DEFAULT
         return default if merge is None else make_spec(default, merge=merge)
     if momentum is None:
-        momentum = 0.0 if codec or sync_every < MOMENTUM_MIN_STEPS else 0.9
+        momentum = 0.0 if codec or sync_every < DILOCO_MOMENTUM_MIN_STEPS else 0.9
     if lr is None:
         lr = 0.7 if momentum else 1.0
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)

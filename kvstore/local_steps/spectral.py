@@ -1,4 +1,4 @@
-"""The spectral merge: flattens the singular values of a mean pseudo-gradient, and keeps its norm.
+"""The spectral merge: flattens the singular values of a mean pseudo-gradient, and keeps about its norm.
 
 A few directions dominate a mean pseudo-gradient. IsoLoCo (arXiv 2607.03011) therefore replaces all singular values of
 each matrix by their mean, and tunes a larger outer learning rate. Square roots flatten the spectrum less, which suits
@@ -19,6 +19,11 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference.spectral import BLOCK, aligned_empty
 from kvstore.optimizer.spec import Array
 
+SHORT_ROW = 512
+"""Blocks of rows up to this length hold little of their matrix, so its blocks of columns are flattened too. With longer
+rows, a chunk's columns are short, and that pass would cost several times the first."""
+_LARGEST_FACTOR = 1.5
+"""The most by which a step is longer than the mean."""
 _SAFE = (1e-12, 1e12)
 """Squared norms for which no float32 product overflows, and none that matters underflows."""
 
@@ -35,7 +40,33 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
     for start in range(0, grad.size, length):
         chunk = grad[start : start + length][-(offset + start) % columns :]
         if (rows := chunk.size // columns) > 1 and columns > 1:
-            flatten_spectrum(chunk[: rows * columns].reshape(rows, columns))
+            matrix = chunk[: rows * columns].reshape(rows, columns)
+            if rows > BLOCK and BLOCK < columns <= SHORT_ROW:
+                flatten_rows_and_columns(matrix)
+            else:
+                flatten_spectrum(matrix)
+
+
+@np.errstate(all="ignore")
+def flatten_rows_and_columns(matrix: Array) -> None:
+    """Flatten the blocks of rows, and then those of columns; in place.
+
+    The second pass turns the step further away from the mean. It is scaled to go as far along the mean as the first
+    pass does, since a shorter step slows fine-tuning down.
+    """
+    mean = matrix.copy()
+    flatten_spectrum(matrix)
+    after_rows = _inner_product(mean, matrix)
+    flatten_spectrum(matrix.T)
+    factor = after_rows / _inner_product(mean, matrix)
+    if 1 < factor < math.inf:
+        matrix *= matrix.dtype.type(min(factor, _LARGEST_FACTOR))
+        np.nan_to_num(matrix, copy=False)  # an overflow becomes the largest float
+
+
+def _inner_product(first: Array, second: Array) -> np.float64:
+    """NumPy's pairwise sum has the same order on every CPU."""
+    return np.float64(np.multiply(first, second, dtype=np.float64).sum())
 
 
 @np.errstate(all="ignore")

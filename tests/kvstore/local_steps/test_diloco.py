@@ -132,8 +132,8 @@ def test_two_bits_come_close(make_job: Any) -> None:
 @pytest.mark.parametrize(
     ("settings", "lr", "momentum"),
     [
-        ({"sync_every": 49}, 1.0, [0.0] * 20),
-        ({"sync_every": 50}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
+        ({"sync_every": 29}, 1.0, [0.0] * 20),
+        ({"sync_every": 30}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
         ({"sync_every": 50, "learning_rate": 0.5}, 0.5, [0.9] * 3),
         ({"sync_every": 49, "learning_rate": 0.5}, 0.5, [0.0] * 3),
         ({"sync_every": 50, "momentum": 0.5}, 0.7, [0.5] * 3),

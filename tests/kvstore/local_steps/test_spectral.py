@@ -7,7 +7,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ParameterError
-from kvstore.local_steps.spectral import flatten_spectra
+from kvstore.local_steps.spectral import flatten_rows_and_columns, flatten_spectra
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 
 __all__ = ["make_job"]
@@ -81,7 +81,9 @@ def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype
     before, weights = results[0]
     assert all(bits(other) == bits(weights) for _, other in results[1:])
     assert weights["embedding"][::3].tobytes() == before["embedding"][::3].tobytes()
-    assert all(0.1 < np.mean(weights[key].astype("f8") - before[key]) < 0.5 for key in SHAPES.keys() - {"empty"})
+    moved = {key: np.mean(weights[key].astype("f8") - before[key]) for key in SHAPES.keys() - {"empty"}}
+    assert moved.pop("embedding") == pytest.approx(0.09, abs=0.02), "both passes shorten its one strong direction"
+    assert all(0.1 < mean < 0.5 for mean in moved.values())
 
 
 def test_a_local_store_computes_the_bits_of_the_servers(make_job):
@@ -98,7 +100,9 @@ def test_rows_that_a_chunk_holds_in_part_keep_the_mean():
     merged = chunk.copy()
     flatten_spectra(merged, (1000, 100), 4096)
     np.testing.assert_array_equal(np.flatnonzero(merged != chunk), np.arange(4, 4004))
-    assert np.linalg.norm(merged) == pytest.approx(np.linalg.norm(chunk), rel=1e-5)
+    whole_rows = chunk[4:4004].reshape(40, 100).copy()
+    flatten_rows_and_columns(whole_rows)
+    np.testing.assert_array_equal(merged[4:4004], whole_rows.reshape(-1))
 
 
 @pytest.mark.parametrize("lazy", [True, False])

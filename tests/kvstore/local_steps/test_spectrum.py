@@ -121,3 +121,39 @@ def test_scratch_memory_is_a_few_times_the_matrix(rng, shape):
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < (10 if host_folder() == "cpu" else 16) * matrix.nbytes
+
+
+def merged(matrix):
+    result = matrix.copy()
+    spectral.flatten_spectra(result.reshape(-1), matrix.shape, 0)
+    return result
+
+
+@pytest.mark.parametrize(("shape", "by_columns"), [((256, 96), True), ((64, 513), False), ((32, 96), False)])
+def test_a_matrix_of_short_rows_is_flattened_by_columns_too(rng, shape, by_columns):
+    matrix = with_spectrum(rng, np.geomspace(1, 0.003, min(shape)), *shape)
+    by_rows, result = flattened(matrix), merged(matrix)
+    if not by_columns:
+        np.testing.assert_array_equal(result, by_rows)
+        return
+    spectra = [np.linalg.svd(one, compute_uv=False) for one in (by_rows, result)]
+    assert np.median(spectra[1]) > 1.3 * np.median(spectra[0])
+    assert np.vdot(result, matrix) == pytest.approx(np.vdot(by_rows, matrix), rel=1e-4)
+
+
+@pytest.mark.parametrize("small", np.geomspace(1e-4, 0.3, 8))
+def test_rounds_converge_with_both_passes(rng, small):
+    """Local steps that reach the optimum make the mean pseudo-gradient the distance to it."""
+    distance = np.float32(small / 8) * rng.standard_normal((512, 64), "f4")
+    distance[0] = 1 / 8
+    initial = np.linalg.norm(distance)
+    for _ in range(4):
+        distance -= merged(distance)
+    assert np.linalg.norm(distance) < initial / 2
+
+
+@pytest.mark.parametrize("scale", [0, np.finfo("f4").smallest_subnormal, np.finfo("f4").max])
+def test_both_passes_keep_zeros_and_finite_values(rng, scale):
+    matrix = rng.choice([-scale, scale], (90, 40)).astype("f4")
+    matrix[::3] = 0
+    assert np.isfinite(result := merged(matrix)).all() and not result[::3].any()
