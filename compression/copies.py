@@ -94,7 +94,7 @@ def add_difference(copy: Array, codec: Codec, payload: Payload, ctx: Context, fr
         PayloadError: the bytes break the codec's format; the copy is unchanged.
     """
     opened = codec.open(payload, ctx)
-    wide: np.ndarray[Any, Any] = copy if copy.dtype in WIDE else copy.astype(np.float32)
+    wide: np.ndarray[Any, Any] = copy if copy.dtype in WIDE else kernels_for("outer", copy).widen(copy)
     with np.errstate(over="ignore"):
         (codec.write if from_zero else codec.add)(opened, wide)
     if wide is not copy:

@@ -380,7 +380,8 @@ class KeyEncoder:
             x = u
         if codec is None or not finite or not self._fits(prepared, codec, ctx.n):
             return self._raw(x, residual, ctx)
-        gradient, state = as_float32(x), self._states.get(ctx.offset)
+        gradient = kernels_for("outer", x).widen(x) if isinstance(x, np.ndarray) else as_float32(x)
+        state = self._states.get(ctx.offset)
         if prepared.feedback and isinstance(codec, FusedFeedback):
             payload, state = codec.encode_feedback(gradient, residual, state, ctx)
         else:

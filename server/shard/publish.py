@@ -79,8 +79,8 @@ def publish(stored: StoredKey, chunk: StoredChunk, master: Array, is_sum: bool, 
         chunk.set_value(master)
         return
     value = master if is_sum else chunk.value_to_change()
-    target = master if feedback else master.astype(chunk.dtype, copy=False)
-    difference = master if is_sum else LazyDifference(target.astype(master.dtype, copy=False), value)
+    target = master if feedback else kernels_for("outer", master).round_to(master, chunk.dtype)
+    difference = master if is_sum else LazyDifference(target, value)
     context = Context(
         key=chunk.key, n=master.size, chunk=chunk.index, offset=chunk.start, rank=JOINT, round=chunk.step,
         seed=codec.params.seed, dtype=chunk.dtype, shape=stored.shape,

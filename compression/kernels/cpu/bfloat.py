@@ -88,10 +88,22 @@ def _narrow(wide: Floats, out: Bits) -> None:
 
 
 @jit
-def _keep_remainder(master: Floats, rounded: Bits, value: Bits, out: Floats) -> None:
+def _widen_all(bits: Bits, out: Floats) -> None:
+    for i in range(len(out)):
+        out[i] = _widen(bits[i])
+
+
+@jit
+def _round_all(wide: Floats, out: Floats) -> None:
+    for i in range(len(out)):
+        out[i] = _round(wide[i])
+
+
+@jit
+def _keep_remainder(master: Floats, rounded: Floats, value: Bits, out: Floats) -> None:
     for i in range(len(out)):
         wide = _widen(value[i])
-        kept = (master[i] - _widen(rounded[i])) + wide
+        kept = (master[i] - rounded[i]) + wide
         out[i] = kept if _round(kept) == wide else wide
 
 
@@ -124,7 +136,21 @@ def narrow(wide: Array, target: Array) -> None:
     _narrow(read(wide, np.float32, target.size), write(target, bfloat16, target.size).view(np.uint16))
 
 
+def widen(array: Array) -> Array:
+    out = np.empty(array.size, np.float32)
+    _widen_all(_bits(array, out.size), out)
+    return out.reshape(array.shape)
+
+
+def rounded(wide: Array) -> Array:
+    out = np.empty(wide.size, np.float32)
+    _round_all(read(wide, np.float32, out.size), out)
+    return out
+
+
 def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
     out = np.empty(master.size, np.float32)
-    _keep_remainder(read(master, np.float32, out.size), _bits(rounded, out.size), _bits(value, out.size), out)
+    _keep_remainder(
+        read(master, np.float32, out.size), read(rounded, np.float32, out.size), _bits(value, out.size), out
+    )
     return out

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 from ml_dtypes import bfloat16
 
@@ -115,8 +117,20 @@ def narrow(wide: Array, target: Array) -> None:
         reference.narrow(wide, target)
 
 
+def widen(array: Array) -> Array:
+    if array.dtype == bfloat16 and array.flags.c_contiguous:
+        return bfloat.widen(array)
+    return reference.widen(array)
+
+
+def round_to(wide: Array, dtype: np.dtype[Any]) -> Array:
+    if wide.dtype == np.float32 and dtype == bfloat16:
+        return bfloat.rounded(wide)
+    return reference.round_to(wide, dtype)
+
+
 def keep_remainder(master: Array, rounded: Array, value: Array) -> Array:
-    if master.dtype == np.float32 and rounded.dtype == value.dtype == bfloat16:
+    if master.dtype == rounded.dtype == np.float32 and value.dtype == bfloat16:
         return bfloat.keep_remainder(master, rounded, value)
     return reference.keep_remainder(master, rounded, value)
 

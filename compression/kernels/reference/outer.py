@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from kvstore.compression.codec import Array
@@ -43,6 +45,17 @@ def rebase(current: Array, origin: Array, base: Array) -> None:
 def narrow(wide: Array, target: Array) -> None:
     """Write float32 values to an array of a narrower type, so that finite ones stay finite."""
     target[...] = saturated(wide, target.dtype)
+
+
+def widen(array: Array) -> Array:
+    """Return the array as float32, without a copy if it is that already."""
+    return as_float32(array)
+
+
+@np.errstate(all="ignore")
+def round_to(wide: Array, dtype: np.dtype[Any]) -> Array:
+    """Return the nearest values that `dtype` has, still in the type of `wide`."""
+    return wide.astype(dtype, copy=False).astype(wide.dtype, copy=False)
 
 
 @np.errstate(all="ignore")
