@@ -31,6 +31,7 @@ from kvstore.config import (
     role_in,
 )
 from kvstore.errors import ConfigError, KVStoreError
+from kvstore.server.cli_help import GroupedCommand
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
 from kvstore.server.tables import command_name, remark
 from kvstore.shared_types import Role
@@ -42,6 +43,19 @@ BEFORE_COMMAND = {**SETTINGS, "allow_interspersed_args": False}
 """Options after the first argument belong to the command that is to run."""
 TOKEN = "KVSTORE_TOKEN"
 PORT = click.IntRange(0, 65535)
+LAUNCH_GROUPS = {
+    "Everyday options": (
+        "--workers", "--remote-workers", "--max-workers", "--host", "--checkpoint-dir", "--gpus-per-worker",
+        "--servers",
+    ),
+    "Checkpoints and failures": (
+        "--resume", "--checkpoint-every", "--max-restarts", "--min-workers", "--timeout", "--grace",
+    ),
+    "Starting workers over ssh": ("--hosts", "--hostfile", "--ssh-command", "--remote-python", "--remote-dir"),
+    "Network": ("--port", "--interface", "--transport", "--insecure"),
+    "Environment": ("--env", "--worker-env", "--server-env", "--import"),
+    "Output": ("--dashboard", "--log", "--no-prefix"),
+}  # fmt: skip
 
 
 class Commands(click.Group):
@@ -187,7 +201,7 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
     return _run_server(read_config(role=Role.SERVER, **settings), imports, ready_fd)
 
 
-@cli.command(context_settings=BEFORE_COMMAND)
+@cli.command(cls=GroupedCommand, groups=LAUNCH_GROUPS, context_settings=BEFORE_COMMAND)
 @click.option(
     "-n", "--workers", type=int, help="Number of workers that run COMMAND. With hosts, the default is all slots."
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -360,6 +361,15 @@ def test_every_command_has_help() -> None:
         assert result.exit_code == 0
         undocumented = [p.name for p in command.params if isinstance(p, click.Option) and not p.help and not p.hidden]
         assert undocumented == []
+
+
+def test_the_help_of_launch_lists_each_option_once_and_the_everyday_ones_first() -> None:
+    output = run("launch", "--help").output
+    listed = re.findall(r"^  (?:-\w, )?(--[\w-]+)", output.partition("Everyday options:")[2], re.MULTILINE)
+    options = [option for option in cli.commands["launch"].params if isinstance(option, click.Option)]
+    assert sorted(listed) == sorted(["--help", *(option.opts[-1] for option in options if not option.hidden)])
+    assert listed[:5] == ["--workers", "--remote-workers", "--max-workers", "--host", "--checkpoint-dir"]
+    assert listed[-2:] == ["--gossip", "--help"] and "Starting workers over ssh:" in output
 
 
 def test_help_launcher_and_scheduler_load_nothing_heavy() -> None:
