@@ -2,9 +2,9 @@
 
 A round takes `bytes / bandwidth + trips * latency`, or longer if TCP's window limits its connections. TCP's slow start
 and retransmissions add to that, and `computing` seconds to encode and decode. Gradients that are sent during the
-backward pass overlap with it, which hides up to two thirds of a step. With local steps nothing overlaps, but there is
-only one round in `every` steps. Bytes are those of the busiest link, in one direction. The workers of a machine
-share its link. Our methods sum among them first, which is taken to cost no time.
+backward pass overlap with it, which hides up to two thirds of a step. Local steps have only one round in `every` steps.
+It is counted as blocking, which `delay="auto"` can only improve on. Bytes are those of the busiest link, in one
+direction. The workers of a machine share its link. Our methods sum among them first, which is taken to cost no time.
 `scripts/bench/plan.py` and `wan.py` compare the predictions with real runs.
 """
 
@@ -27,6 +27,10 @@ from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
 from kvstore.server.tables import console, table
 
+RULE = (
+    "Start with the hook. Use LocalSteps if steps still wait for the network, or if machines come and go. "
+    "DistributedOptimizer, listed as servers, is for Horovod scripts."
+)
 BACKWARD = 2 / 3
 """The share of a training step that `backward` takes (twice the multiplications of `forward`)."""
 BUCKET = 25 << 20
@@ -122,6 +126,7 @@ class Way:
 
     `gathered`: the share of the gradients that is computed before the first of them leaves. `uneven`: see `UNEVEN`.
     `connections`: the most that a worker sends over. `for_comparison`: it is listed, but never recommended.
+    `for_horovod`: nor is this one, since the hook does the same without servers.
     """
 
     name: str
@@ -134,6 +139,7 @@ class Way:
     uneven: float = 1.0
     connections: int = 1
     for_comparison: bool = False
+    for_horovod: bool = False
 
     @property
     def title(self) -> str:
@@ -194,7 +200,7 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
     found = [
         Way("DistributedDataParallel", "no code change", ring_bytes, ring_trips / bucket, gathered=bucket),
         _powersgd(job, powersgd),
-        ours("servers, raw", f"{wrapped})", *servers(Coding(), Coding())),
+        ours("servers, raw", f"{wrapped})", *servers(Coding(), Coding()), for_horovod=True),
     ]
     for name, (push, pull) in codecs.items():
         params = codec_fields(name)
@@ -202,9 +208,12 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
         if push.suits_hook:
             uneven = UNEVEN if n > 2 and not far else 1.0
             found.append(ours(f"codec_hook, {name}", hook, *all_reduce(push), gathered=bucket, uneven=uneven))
-        found.append(ours(f"servers, {name}", f"{wrapped}, compression_params={params})", *servers(push, pull)))
+        code = f"{wrapped}, compression_params={params})"
+        found.append(ours(f"servers, {name}", code, *servers(push, pull), for_horovod=push.suits_hook))
         for every in (50, 100, 500):
-            code = f"LocalSteps(model, optimizer=optimizer, sync_every={every}, compression_params={params})"
+            code = (
+                f"LocalSteps(model, optimizer=optimizer, sync_every={every}, delay='auto', compression_params={params})"
+            )
             found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
     return found
 
@@ -229,11 +238,12 @@ def recommended(found: Sequence[Way], job: Job) -> Way:
     """The way that exchanges most often among those that keep the machines `BUSY`; if none does, the fastest.
 
     Workers that train by themselves for long drift apart, so more steps between rounds than a link needs cost accuracy.
+    So the hook comes first, and then local steps.
     The first way, plain DistributedDataParallel, needs no change at all: it is taken whenever it will do.
     """
     if job.step / found[0].seconds(job) >= BUSY:
         return found[0]
-    ordered = [way for way in best_first(found, job) if not way.for_comparison]
+    ordered = [way for way in best_first(found, job) if not (way.for_comparison or way.for_horovod)]
     busy = [way for way in ordered if job.step / way.seconds(job) >= BUSY]
     return min(busy, key=lambda way: way.every) if busy else ordered[0]
 
@@ -329,4 +339,5 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
     console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
+    console().print(RULE)
     console().print(verdict(found, job))

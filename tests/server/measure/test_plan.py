@@ -102,7 +102,7 @@ def test_powersgd_is_never_recommended() -> None:
     job = replace(SLOW, bandwidth=1e5)
     found = [way for way in ways(job, AUTO) if way.every == 1]
     assert min(found, key=lambda way: way.seconds(job)).name == "PowerSGD hook, rank 4"
-    assert recommended(found, job).name == "servers, auto"
+    assert recommended(found, job).name == "codec_hook, auto"
 
 
 def test_the_command_takes_loss_and_unequal_rates() -> None:
@@ -136,7 +136,7 @@ def test_a_wrong_link_is_refused(option: str, text: str, error: str) -> None:
     [
         (1.25e9, "DistributedDataParallel"),
         (100e6, "codec_hook, auto"),
-        (25e6, "servers, auto"),
+        (25e6, "50 local steps, auto"),  # not the servers, although they would do
         (2.5e6, "50 local steps, auto"),
     ],
 )
