@@ -188,7 +188,7 @@ class OwnValue(Receiver):
     def ask(self, entry: ChunkEntry) -> ChunkEntry:
         return structs.replace(self._key.receiver.ask(entry), digest=self._digests[entry.chunk])
 
-    def take(self, value: ValueEntry, frame: Frame) -> npt.NDArray[np.uint8]:
+    def fill(self, value: ValueEntry, frame: Frame, target: npt.NDArray[np.uint8]) -> None:
         if value.digest:
             if value.digest not in (ZEROS, value.asked.digest) or frame_bytes(frame):
                 text = (
@@ -197,7 +197,7 @@ class OwnValue(Receiver):
                 raise ProtocolError(text, key=self._key.key)
             own = self._flat[self._key.part(value.asked.chunk)]
             frame = as_bytes_view(own if value.digest == value.asked.digest else np.zeros_like(own))
-        return self._key.receiver.take(value, frame)
+        self._key.receiver.fill(value, frame, target)
 
 
 def flat_value(key: DistKey, value: Any) -> NDArray:
