@@ -31,7 +31,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from weakref import proxy
 
 from kvstore.base import BaseStore as BaseStore
-from kvstore.compression.copies import Difference
 from kvstore.errors import NotSupportedError, public
 from kvstore.group.group import Group, SingleProcessGroup
 from kvstore.runtime.handle import Handle, done_at_once
@@ -44,6 +43,7 @@ if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half o
     import numpy as np
 
     from kvstore.checkpoint.interface import Checkpoints
+    from kvstore.compression.copies import Difference
 
 Keys: TypeAlias = Key | Sequence[Key] | Mapping[Any, Any]
 """One key, a list of keys, or a mapping from keys to arrays."""

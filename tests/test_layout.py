@@ -33,6 +33,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "kvstore/compat/discovery.py",
         "kvstore/compat/torch_files.py",
         "kvstore/launchers/process_group.py",
+        "kvstore/local_steps/device.py",
         "kvstore/launchers/torchrun.py",
         "kvstore/values/arrays.py",
     ),

@@ -196,7 +196,7 @@ class LocalTraining(LifeCycle):
         conflicts = self.uneven_settings
         if self._in_worker(lambda store: store.checkpoints.workers_replaceable):
             for name, default in (("delay", 0), ("fragments", 1)):
-                if self._settings.get(name, default) != default:
+                if self._settings.get(name) not in (None, default):
                     conflicts.append(f"{name} in a job that workers can join")
         if conflicts:
             raise ConfigError(

@@ -68,7 +68,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         delay: Delay = 0,
-        fragments: int = 1,
+        fragments: int | None = None,
         **settings: Any,
     ) -> None:
         if "kvstore" in settings:

@@ -104,7 +104,7 @@ class LocalSteps:
         outer_merge: Merge | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         delay: Delay = 0,
-        fragments: int = 1,
+        fragments: int | None = None,
         balance: bool = False,
         round_deadline: float | str | timedelta | None = None,
         outlier_factor: float | None = OUTLIER_FACTOR,
@@ -119,15 +119,16 @@ class LocalSteps:
             sync_every: the number of steps per round, H in the paper; typically 20 to 500. None means 100.
             outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. If neither is given,
                 the rate is 1 and the momentum rises from 0 to 0.5 over 16 rounds. If one is given, the other is
-                DiLoCo's 0.7 or 0.9. Momentum defaults to 0 if `sync_every` is below 50 or the codec uses error
-                feedback, and without momentum the rate defaults to 1.
+                DiLoCo's 0.7 or 0.9. Momentum defaults to 0 if the codec uses error feedback or `sync_every` is below
+                30, with `outer_lr` below 50. Without momentum the rate defaults to 1.
             outer_merge: 'spectral' takes the square roots of the singular values of the mean pseudo-gradient, and keeps
-                its norm; 'mean' is the plain mean. None means 'spectral', unless `outer_lr` or `outer_momentum` is
-                given or the codec uses error feedback.
+                about its norm; 'mean' is the plain mean. None means 'spectral', unless `outer_lr` or `outer_momentum`
+                is given or the codec uses error feedback.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
                 'auto' follows the measured duration of the rounds, up to a third of `sync_every`.
             fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
+                None is 1, which `delay='auto'` raises to 3 if the link is too slow to hide whole rounds.
             balance: let stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
                 worker's steps. Ranks call `step` different numbers of times, so loop `while local.steps < total`.
             round_deadline: seconds, or a duration such as '2min'. That long after its first push, a round completes
@@ -154,11 +155,15 @@ class LocalSteps:
         momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
         delay = check_delay(delay, every)
         most = min(every, len(named))
+        may_split = fragments is None and delay == "auto"
+        fragments = 1 if fragments is None else fragments
         fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
         outlier_factor = check_outlier_factor(outlier_factor)
         cpu_offload = convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps")
         schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
+        if may_split:
+            schedule["fragments"] = "auto"
         deadline = deadline_seconds(round_deadline, compression_params)
         check_equal_on_all_ranks(
             kv,
@@ -190,7 +195,7 @@ class LocalSteps:
         self._hint = BlockingHint()
         self._auto_delay: AutoDelay | None = None
         if delay == "auto" and self.max_delay > 0:
-            self._auto_delay = AutoDelay(every, kv.rank, kv.num_workers, self._time)
+            self._auto_delay = AutoDelay(every, kv.rank, kv.num_workers, self._time, may_split)
             self._fragments.attach(self._auto_delay, is_resumed=False)
         self.times_left_out = 0
         """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
@@ -210,11 +215,13 @@ class LocalSteps:
         elif kv.joined_at:
             self.steps = steps_after(kv, kv.joined_at, every)
         self._periodic = PeriodicSteps(kv, self._fragments, every, self.max_delay)
-        if kv.checkpoints.resuming and self.steps and fragments > 1:
+        self._follow_fragments()
+        has_fragments = fragments > 1 or may_split  # the resumed job may have had them
+        if kv.checkpoints.resuming and self.steps and has_fragments:
             self._synced = False  # also on a worker that has no unsent progress, since others may
             for fragment in self._fragments:
                 fragment.local_steps = self.steps - fragment.last_start(self.steps)
-        self.start = write(arrays, self._periodic.resumed_weights().items())
+        self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -286,6 +293,7 @@ class LocalSteps:
                 self._time.unblock(time.monotonic())
             if first in ending:
                 self._advise()
+            self._follow_fragments()
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
@@ -296,6 +304,7 @@ class LocalSteps:
         check_owner(self.kvstore, self._token)
         arrays = self._finish(arrays)
         self._periodic.after_finish()
+        self._follow_fragments()
         return arrays
 
     def _finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -432,6 +441,7 @@ class LocalSteps:
             self._phase = _Phase.RESUMING_WITHOUT_STORE
             self._synced = False
         self._fragments.load_state(state, store_matches)
+        self._follow_fragments()
 
     @property
     def _rounds_synchronize_all(self) -> bool:
@@ -456,7 +466,19 @@ class LocalSteps:
             fragment.local_steps += 1
         self._time.steps += steps - self.steps
         self.steps = steps
+        if self._auto_delay is not None:
+            self._auto_delay.job_step = steps
         self._phase = _Phase.TRAINING
+
+    def _follow_fragments(self) -> None:
+        """Prepare the fragments that `delay="auto"` has chosen for the next step."""
+        if self._auto_delay is None or not self._auto_delay.may_split:
+            return
+        count = self._auto_delay.fragments_at(self._next_step(self.steps))
+        if count != len(self._fragments):
+            log.info("from step %d on, delay='auto' synchronizes %d fragments in turn", self.steps + 1, count)
+            self._fragments.regroup(count)
+            self._auto_delay.forget_rounds()
 
     def _advise(self) -> None:
         """Say once in the job how rounds could block less."""
@@ -532,6 +554,7 @@ class LocalSteps:
             self.catch_ups += 1
             self.steps = entry.steps
             self._phase = _Phase.TRAINING
+            self._follow_fragments()
             at_round = self.steps % self.sync_every == 0
             self._synced = entry.is_final or (at_round and self._rounds_synchronize_all)
             if self._balancer is not None:

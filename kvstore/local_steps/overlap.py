@@ -2,6 +2,9 @@
 
 Each worker measures its rounds in steps, and sends that with the next round. The delay is a function of the resulting
 table alone. So all workers change it in the same step, and one that joins gets it with the global weights.
+
+If rounds take longer than the longest delay, the workers agree in the same way on a step from which the model is split
+into fragments. Each then has a third of the bytes, so a link may be three times as slow at the same staleness.
 """
 
 from __future__ import annotations
@@ -17,12 +20,14 @@ STALENESS_DIVISOR = 3
 """A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
 MARGIN = 1.5
 """Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
+LEAST_SECONDS_TO_SPLIT = 2.0
+"""Each fragment pays for round trips and TCP's slow start again, which a shorter delay than this would not hide."""
 HINT_SHARE = 0.1
 HINT_AFTER_SECONDS = 30.0
 """Shorter jobs have little to gain."""
 
-_LONGER, _SHORTER = 0, 1
-"""The columns of the table: a worker's last two rounds, in steps."""
+_LONGER, _SHORTER, _SPLIT_AT = range(3)
+"""The columns of the table: a worker's last two rounds, in steps, and the step at which it wants to split, or 0."""
 
 
 def longest_delay(delay: Delay, sync_every: int) -> int:
@@ -51,11 +56,17 @@ class TimeSplit:
 
 
 class AutoDelay(Piggyback):
-    """`steps` is the delay: the longest one until a round has been measured, and then what the slowest link needs."""
+    """`steps` is the delay: the longest one until a round has been measured, and then what the slowest link needs.
 
-    def __init__(self, sync_every: int, rank: int, workers: int, time: TimeSplit) -> None:
-        super().__init__("delay", (workers, 2))
+    The owner keeps `job_step` at the step count.
+    """
+
+    def __init__(self, sync_every: int, rank: int, workers: int, time: TimeSplit, may_split: bool = False) -> None:
+        super().__init__("delay", (workers, 3))
         self.steps = self._longest = longest_delay("auto", sync_every)
+        self.job_step = 0
+        self.may_split = may_split and sync_every >= 2 * STALENESS_DIVISOR
+        self._split_at = 0
         self._sync_every = sync_every
         self._rank = rank
         self._time = time
@@ -73,12 +84,16 @@ class AutoDelay(Piggyback):
         seconds = self._time.training_seconds - self._reported_seconds
         steps = self._time.steps - self._reported_steps
         self._reported_seconds, self._reported_steps = self._time.training_seconds, self._time.steps
+        row = self.own[self._rank]
+        row[_SPLIT_AT] = self._split_at  # repeated for workers that join
         if self._round_seconds and steps > 0 and seconds > 0:
             self._recent.append(self._round_seconds * steps / seconds)
-            row = self.own[self._rank]
             row[_LONGER] = math.ceil(MARGIN * max(self._recent))
             if len(self._recent) == 2:  # the first round is slower: it opens connections and loads kernels
                 row[_SHORTER] = math.ceil(min(self._recent))
+            would_help = row[_SHORTER] > self._longest and self._longest * seconds / steps >= LEAST_SECONDS_TO_SPLIT
+            if self.may_split and would_help and not self._split_at:
+                row[_SPLIT_AT] = (self.job_step // self._sync_every + 1) * self._sync_every
         self._round_seconds = 0.0
         return self.own
 
@@ -86,12 +101,25 @@ class AutoDelay(Piggyback):
         super().after_round()
         needed = int(self.result[:, _LONGER].max())
         self.steps = min(needed or self._longest, self._longest)
+        wishes = self.result[:, _SPLIT_AT]
+        is_unanimous = wishes[self.result[:, _SHORTER] > 0].all()  # else a straggler is the cause, not the link
+        self._split_at = int(wishes.max()) if is_unanimous else 0
+
+    def fragments_at(self, step: int) -> int:
+        """Return the number of fragments in this step. It changes where a round begins and none is in flight."""
+        return STALENESS_DIVISOR if 0 < self._split_at <= step else 1
+
+    def forget_rounds(self) -> None:
+        """The number of fragments has changed, so earlier rounds say nothing about the link."""
+        self._recent.clear()
+        self._round_seconds = 0.0
+        self.own[self._rank, _SHORTER] = 0
 
     def take_warning(self) -> str | None:
         """Return, once, that the link is too slow to hide the rounds."""
         durations = [int(steps) for steps in self.result[:, _SHORTER] if steps]
         # A straggler makes the others' rounds long, but not its own. A slow link makes all of them long.
-        if self._has_warned or min(durations, default=0) <= self._longest:
+        if self._has_warned or self._split_at > self.job_step or min(durations, default=0) <= self._longest:
             return None
         self._has_warned = True
         enough = STALENESS_DIVISOR * max(durations)

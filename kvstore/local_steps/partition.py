@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -37,11 +38,9 @@ class Partition:
         """All ranks call it, and get rank 0's values as their global weights."""
         self._kv = kv
         items = list(broadcast(kv, arrays).items())
-        self._fragments = []
-        for index in range(count):
-            offset = index * sync_every // count
-            global_weights = dict(items[index::count])
-            self._fragments.append(Fragment(kv, global_weights, offset, sync_every, outlier_factor, device))
+        self._sync_every, self._outlier_factor, self._device = sync_every, outlier_factor, device
+        self._fragments = [self._new_fragment(dict(items[index::count]), index, count) for index in range(count)]
+        self._assigns_by_name = False
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
         """Those of the last `load_state`, for piggybacks that are attached after it."""
@@ -52,6 +51,33 @@ class Partition:
     def __len__(self) -> int:
         return len(self._fragments)
 
+    def regroup(self, count: int) -> None:
+        """Assign the arrays to so many fragments. Unsent progress and results that are still to be applied are kept.
+
+        An array's fragment follows from its name alone, so a worker that joins after a `rebind` agrees with the others.
+        """
+        self.join()
+        sent: dict[Key, NDArray] = {}
+        external_updates: dict[Key, NDArray] = {}
+        for fragment in self:
+            own_sent, own_updates = fragment.state(aborted=False)
+            sent |= own_sent
+            external_updates |= own_updates
+        groups: list[dict[Key, NDArray]] = [{} for _ in range(count)]
+        for key, array in self.global_weights().items():
+            groups[_index_of(key, count)][key] = array
+        self.first.retain(groups[0])
+        self.first.global_weights.update(groups[0])
+        self._fragments[1:] = [self._new_fragment(groups[index], index, count) for index in range(1, count)]
+        for fragment in self:
+            fragment.load_state(sent, external_updates)
+            fragment.local_steps = self.first.local_steps
+        self._assigns_by_name = True
+
+    def _new_fragment(self, global_weights: dict[Key, NDArray], index: int, count: int) -> Fragment:
+        offset = index * self._sync_every // count
+        return Fragment(self._kv, global_weights, offset, self._sync_every, self._outlier_factor, self._device)
+
     def due(self, steps: int, next_steps: int, after_next: int, delay: int) -> tuple[list[Fragment], list[Fragment]]:
         """Return the fragments whose round begins in the step from `steps` to `next_steps`, and those whose round ends.
 
@@ -60,7 +86,7 @@ class Partition:
         starting, ending = [], []
         for fragment in self:
             if not fragment.global_weights and not fragment.piggybacks:
-                continue  # `rebind` has removed its arrays
+                continue  # it has no arrays
             # With `balance`, a step may pass the count at which a round begins.
             start = fragment.last_start(next_steps)
             starts = start > steps
@@ -127,8 +153,11 @@ class Partition:
         for fragment in self:
             fragment.retain(unchanged)
         for key, array in added.items():
-            smallest = min(self, key=lambda fragment: len(fragment.global_weights))
-            smallest.global_weights[key] = array
+            if self._assigns_by_name:
+                fragment = self._fragments[_index_of(key, len(self))]
+            else:
+                fragment = min(self, key=lambda fragment: len(fragment.global_weights))
+            fragment.global_weights[key] = array
         return added
 
     def state(self, synced: bool) -> dict[str, Any]:
@@ -160,3 +189,7 @@ class Partition:
         self._piggyback_states = state.get("riders", {})
         for piggyback in self.first.piggybacks:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))
+
+
+def _index_of(key: Key, count: int) -> int:
+    return zlib.crc32(repr(key).encode()) % count

@@ -82,14 +82,12 @@ class PeriodicSteps:
         self.checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
         self._has_copy = self.checkpoints.has_copy
 
-    def resumed_weights(self) -> dict[Key, NDArray]:
-        """Return the weights to begin with: the global ones, plus the unsent progress of a resumed worker."""
+    def resumed_weights(self, may_differ: bool) -> dict[Key, NDArray]:
+        """Return the initial weights: the global ones, plus a resumed worker's unsent progress if `may_differ`."""
         weights = self._fragments.global_weights()
         unclaimed = self._kv.checkpoints.registry.unclaimed
         saved = {name: unclaimed.pop(name) for name in list(unclaimed) if name.startswith(UNSENT_PROGRESS)}
-        if len(self._fragments) == 1:  # all workers then have to begin with the same weights
-            return weights
-        return with_unsent_progress(weights, saved)
+        return with_unsent_progress(weights, saved) if may_differ else weights
 
     def _unsent_progress(self, weights: Mapping[Key, Any]) -> dict[str, NDArray]:
         progress = {}

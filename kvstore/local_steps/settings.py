@@ -95,7 +95,7 @@ def check_equal_on_all_ranks(
         "outer momentum warm-up": outer.params.get("momentum_warmup"),
         "outer_merge": outer.params.get("merge") or "mean",
     }
-    if schedule["fragments"] != 1:  # arrays are assigned to fragments by position
+    if schedule["fragments"] not in (1, "auto"):  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
     codec = RAW if compression_params is None else parse_params(compression_params)
     settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}

@@ -27,13 +27,13 @@ class RoundCheck:
         parameters: Parameters,
         copies: WeightCopies,
         sync_every: int,
-        fragments: int,
+        fragments: int | None,
     ) -> None:
         self._replica = replica
         self._link = link
         self._parameters = parameters
         self._copies = copies
-        self._tries = 0 if copies.named.denies_copies or sync_every < FEWEST_STEPS else 2 * fragments + 2
+        self._tries = 0 if copies.named.denies_copies or sync_every < FEWEST_STEPS else 2 * (fragments or 1) + 2
         """With a delay, the steps that begin rounds write nothing."""
         self._steps = 0
         self._early: list[Sample] = []
