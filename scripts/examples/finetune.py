@@ -1,7 +1,6 @@
 """Fine-tune a Hugging Face causal language model on a text file. Needs `pip install '.[huggingface]'` in a clone.
 
-gradkv launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt
-The job is elastic and resumable, and each worker may be a machine under torchrun: see docs/how_to/internet.md.
+gradkv launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt  # several machines: docs/how_to/internet.md
 """
 
 import os
@@ -9,7 +8,6 @@ from typing import TextIO
 
 import click
 import torch
-from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer, get_inverse_sqrt_schedule
 
 import kvstore
@@ -23,8 +21,8 @@ def tokenize(text: str, name: str) -> tuple[torch.Tensor, torch.Tensor]:
     if len(tokens) < 2 * HELD_OUT * LENGTH:
         raise click.UsageError(f"the text is too short: {len(tokens)} tokens, at least {2 * HELD_OUT * LENGTH} needed")
     sequences = torch.tensor(tokens).unfold(0, LENGTH, LENGTH)
-    sequences = sequences[torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))]
-    return sequences[HELD_OUT:], sequences[:HELD_OUT]
+    order = torch.randperm(len(sequences), generator=torch.Generator().manual_seed(0))
+    return sequences[order[HELD_OUT:]], sequences[order[:HELD_OUT]]
 
 
 def train_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, tokens: torch.Tensor) -> None:
@@ -51,9 +49,8 @@ def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every:
     data, held_out = tokenize(text.read(), name)
     kv = None if "WORLD_SIZE" in os.environ else kvstore.create("dist_sync")  # under torchrun, LocalSteps creates it
     local_rank = int(os.environ["LOCAL_RANK"]) if kv is None else kv.local_rank
-    device = "cpu"
-    if torch.cuda.is_available():
-        torch.cuda.set_device(device := f"cuda:{local_rank % torch.cuda.device_count()}")
+    device = f"cuda:{local_rank % torch.cuda.device_count()}" if torch.cuda.is_available() else "cpu"
+    torch.get_device_module(device).set_device(device)
     torch.set_flush_denormal(True)  # denormal numbers slow a CPU down severalfold
     model = wrapped = AutoModelForCausalLM.from_pretrained(name).float().to(device)
     if kv is None:
@@ -61,18 +58,21 @@ def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every:
         wrapped = wrap_in_ddp(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     schedule = get_inverse_sqrt_schedule(optimizer, WARMUP)
-    local = LocalSteps(model, optimizer=optimizer, ddp=() if wrapped is model else wrapped, sync_every=sync_every)
-    for tokens in local.share_data(DataLoader(data, batch), steps=steps, scheduler=schedule):
+    local = LocalSteps(model, optimizer=optimizer, ddp=() if kv else wrapped, sync_every=sync_every, delay="auto")
+    for tokens in local.share_data(torch.utils.data.DataLoader(data, batch), steps=steps, scheduler=schedule):
         if local_rank == 0 and local.steps % 50 == 0:
             print(f"step {local.steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}", flush=True)
         train_step(wrapped, optimizer, tokens.to(device))
         schedule.step()
         local.step()
     local.finish()
+    stats = local.stats()
     if local_rank == 0:  # all ranks hold the same weights, so each machine saves its own copy
         model.save_pretrained(out)
         AutoTokenizer.from_pretrained(name).save_pretrained(out)
         print(f"step {steps}: held-out loss {evaluate(model, held_out.to(device)):.4f}, saved in {out}")
+        speed, sent = stats["steps_per_second"] * local.replica_size * batch * LENGTH, stats["total"]["sent_bytes"]
+        print(f"{speed:,.0f} tokens/s, computing {stats['training_share']:.0%} of the time, {sent / 1e6:,.1f} MB sent")
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ args = TrainingArguments(
     max_steps=steps, logging_steps=10, per_device_train_batch_size=4, learning_rate=0.002,
 )  # fmt: skip
 trainer = Trainer(model, args, train_dataset=data[:-32], eval_dataset=data[-32:])
-LocalStepsCallback(sync_every=10).attach(trainer)
+LocalStepsCallback(sync_every=10, delay="auto").attach(trainer)
 
 before = trainer.evaluate()["eval_loss"]
 trainer.train()

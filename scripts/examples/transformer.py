@@ -52,7 +52,7 @@ torch.set_num_threads(1)  # the workers share this machine
 net = Transformer()
 inner = torch.optim.AdamW(net.parameters())
 schedule = torch.optim.lr_scheduler.OneCycleLR(inner, max_lr=0.005, total_steps=steps)
-local = LocalSteps(net, optimizer=inner, sync_every=25)
+local = LocalSteps(net, optimizer=inner, sync_every=25, delay="auto")
 local.register_state(inner, schedule)  # included in checkpoints
 kv = local.kvstore
 

@@ -118,6 +118,9 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
         change = new["transformer.wte.weight"] - old["wte.weight"]
         assert 0.01 < np.sqrt(np.mean(change**2)) < 0.063
         assert (tmp_path / "finetuned" / "tokenizer_config.json").exists()
+        speed, share, sent = re.findall(r"([\d,]+) tokens/s, computing (\d+)% of the time, ([\d.]+) MB sent", output)[0]
+        assert int(speed.replace(",", "")) > 0 and 0 < int(share) <= 100
+        assert float(sent) < sum(weight.nbytes for weight in new.values()) / 1e6
     elif name == "transformer.py":
         assert float(re.findall(r"step 25: loss (\d\.\d+)", output)[0]) < 4  # log(256) is what a guess costs
     elif name == "word_embeddings.py":

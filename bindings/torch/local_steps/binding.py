@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from os import PathLike
@@ -85,7 +86,7 @@ class LocalSteps:
         learning_rate: float | None = None,
         momentum: float | None = None,
         delay: Delay = 0,
-        fragments: int = 1,
+        fragments: int | None = None,
         balance: bool = False,
         *,
         optimizer: Optimizer | Iterable[Optimizer] | None = None,
@@ -234,10 +235,14 @@ class LocalSteps:
         Returns:
             {'rounds': ..., 'total': {'raw_bytes', 'sent_bytes', 'pulled_bytes', 'wait_seconds'}}: the size of the
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
-            training, including compression and stragglers.
+            training, including compression and stragglers. Since the constructor returned, this process has taken
+            'steps_per_second', and has spent the 'training_share' of its time outside of rounds.
         """
+        seconds = time.monotonic() - self._steps.began
         return {
             "rounds": self._link.status.rounds,
+            "steps_per_second": self._steps.steps_taken / seconds,
+            "training_share": 1 - self._steps.wait_seconds / seconds,
             "total": {**self._link.status.byte_counts, "wait_seconds": self._steps.wait_seconds},
         }
 

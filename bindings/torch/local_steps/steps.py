@@ -36,6 +36,8 @@ class ReplicaSteps:
         self.samples: Samples | None = None
         self.schedules = Schedules(layout, link)
         self.wait_seconds = 0.0
+        self.steps_taken = 0
+        self.began = time.monotonic()
         self._layout = layout
         self._link = link
         self._parameters = parameters
@@ -47,6 +49,7 @@ class ReplicaSteps:
 
     def step(self) -> None:
         link = self._link
+        self.steps_taken += 1
         if self.samples is not None:
             self.samples.count_step()
         if not self._has_stepped:
