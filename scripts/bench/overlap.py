@@ -3,8 +3,9 @@
     python scripts/bench/overlap.py --delay 0 --delay auto
     python scripts/bench/overlap.py --profile home --sync-every 200
 
-A step sleeps, as the host does while a GPU computes. The time in `local.step()` counts as lost. The first round is not
-counted, and the worker with the lower share is shown.
+A step sleeps, as the host does while a GPU computes. The time in `local.step()` counts as lost. Warm-up rounds are not
+counted, and the worker with the lower share is shown. `detect_edits` is off: its reads of the weights would be a GPU's
+work, and take the host longer than a step.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ SHAPE = (4096, 1024)
 
 
 def work(
-    delay: Delay, millions: float, sync_every: int, step_seconds: float, rounds: int, dtype: str
+    delay: Delay, millions: float, sync_every: int, step_seconds: float, rounds: int, warm_up_rounds: int, dtype: str
 ) -> dict[str, Any]:
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -37,12 +38,14 @@ def work(
     weight = (0.02 * torch.randn(SHAPE)).to(getattr(torch, dtype))
     model = torch.nn.ParameterList(weight.clone() for _ in range(matrices))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-    local = LocalSteps(model, optimizer=optimizer, sync_every=sync_every, delay=delay)
+    started = time.perf_counter()
+    local = LocalSteps(model, optimizer=optimizer, sync_every=sync_every, delay=delay, detect_edits=False)
+    start_up = time.perf_counter() - started
     torch.manual_seed(1 + local.replica)
     gradient = torch.randn_like(weight)
 
     # From the middle of one round to that of another, so that each round's snapshot and result are counted once.
-    first_step = sync_every + sync_every // 2
+    first_step = warm_up_rounds * sync_every + sync_every // 2
     lost_seconds = 0.0
     for step in range(first_step + rounds * sync_every):
         if step % sync_every == sync_every // 2:  # a real step takes the host too long to be repeated
@@ -56,7 +59,8 @@ def work(
             lost_seconds += time.perf_counter() - started
     local.finish()
     training_seconds = rounds * sync_every * step_seconds
-    return {"lost_seconds": lost_seconds / rounds, "share": training_seconds / (training_seconds + lost_seconds)}
+    share = training_seconds / (training_seconds + lost_seconds)
+    return {"start_up": start_up, "lost_seconds": lost_seconds / rounds, "share": share}
 
 
 def measure(profile: str, options: dict[str, Any]) -> dict[str, Any]:
@@ -80,6 +84,7 @@ def measure(profile: str, options: dict[str, Any]) -> dict[str, Any]:
 @click.option("--sync-every", type=click.IntRange(2), default=40)
 @click.option("--step-seconds", type=click.FloatRange(0, min_open=True), default=0.5)
 @click.option("--rounds", type=click.IntRange(1), default=3)
+@click.option("--warm-up-rounds", type=click.IntRange(1), default=1, help="Automatic fragments need 5.")
 @click.option("--worker", hidden=True)
 def main(profile: str, delays: tuple[str, ...], worker: str | None, **options: Any) -> None:
     if worker is not None:
@@ -87,10 +92,11 @@ def main(profile: str, delays: tuple[str, ...], worker: str | None, **options: A
         return
     if os.geteuid() != 0:
         raise click.UsageError("only root can emulate a link")
-    print("| `delay` | seconds lost per round | share of the time in training |\n|---|---:|---:|")
+    print("| `delay` | constructor | lost per round | share of the time in training |\n|---|---:|---:|---:|")
     for delay in delays:
         result = measure(profile, {"delay": delay, **options})
-        print(f"| {delay} | {result['lost_seconds']:.2f} | {100 * result['share']:.1f} % |", flush=True)
+        seconds = f"{result['start_up']:.1f} s | {result['lost_seconds']:.2f} s"
+        print(f"| {delay} | {seconds} | {100 * result['share']:.1f} % |", flush=True)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from types import SimpleNamespace
 
 import click
 import msgspec
@@ -15,7 +16,7 @@ from click.testing import CliRunner
 from scripts.bench.finetune.__main__ import main, measure, results_to_extend
 from scripts.bench.finetune.driver import Trial, ask, finished
 from scripts.bench.finetune.lora import run_on_hosts
-from scripts.bench.finetune.results import Point, Results, Run, Settings, load, save, table
+from scripts.bench.finetune.results import Point, Results, Run, Settings, load, save, summary, table
 from scripts.bench.network import Link, Network, hosts, made
 from tests.scripts.test_network import needs_root
 
@@ -43,14 +44,32 @@ def test_the_table_has_times_to_the_target_and_figures_at_equal_steps():
     lines = table(found).splitlines()
     assert lines[0] == "a/model, 2 workers, links of 100 Mbit/s, 0 ms, 0 % loss. Held-out loss before training: 5.000."
     assert lines[4:] == [
+        "| large | 14 s † | 9 | 1.00 | 13 s † | 1.0 s | 15 s † | 3.900 | 4 | 700 |  |",
+        "| small | 15.7 s | 18 | 0.87 | 15.1 s | 1.0 s | 9.0 s | 4.300 | 4 | 700 |  |",
         "| DDP | 41.0 s | 10 | 0.33 | 39.0 s | 1.0 s | 41.0 s | 4.000 | 4 | 1,000 |  |",
         "| nan | not in 21.0 s (10 steps) |  |  | not in 21.0 s (10 steps) | 1.0 s | 21.0 s | diverged | 4 | 800 |  |",
-        "| small | 15.7 s | 18 | 0.87 | 15.1 s | 1.0 s | 9.0 s | 4.300 | 4 | 700 |  |",
-        "| large | 14 s † | 9 | 1.00 | 13 s † | 1.0 s | 15 s † | 3.900 | 4 | 700 |  |",
         "| late | 7.0 s | 15 | 1.94 | 5.0 s | 1.0 s | 5.0 s | 4.030 | 4 | 900 | 200 |",  # never between two rounds
         "",
         "† Extrapolated from 5 steps (large).",
     ]
+
+
+def test_the_summary_has_the_median_speed_up_and_counts_a_missed_target_as_none():
+    seeds = []
+    for pace, last_loss in [(2, 3.9), (1, 3.9), (1, 4.01)]:
+        seeds.append(results())
+        seeds[-1].runs["single"] = Run("small", curve(13, 5.0, 4.0, 3.9), 1, None)
+        seeds[-1].runs["local"] = Run("late", curve(pace, 5.0, 4.5, 4.03, last_loss), 1, None)
+    assert summary(seeds).splitlines()[-1] == "| late | 7.0 s, 4.0 s, not in 4.0 s (15 steps) | 2.00 |"
+
+
+@pytest.mark.parametrize(("system", "stops"), [("local", [13, 23]), ("torchft", [10, 20]), ("hook", [10, 20])])
+def test_the_clock_stops_only_when_no_round_is_in_flight(system, stops, monkeypatch, tmp_path):
+    points = [Point(0, 0, 0, 5.0)]
+    job = SimpleNamespace(curve=points, train=lambda step: points.append(Point(step, 0, 0, 5.0)), run=lambda: None)
+    monkeypatch.setattr(Trial, "_started", lambda *_, **__: nullcontext(job))
+    Trial(system, msgspec.structs.replace(SETTINGS, steps=20), {}, tmp_path).train(Link(), 10, None)
+    assert [point.step for point in points[1:]] == stops
 
 
 def test_extrapolation_leaves_out_the_first_step_and_keeps_what_was_timed():
@@ -78,8 +97,8 @@ def test_a_saved_curve_is_reused_only_if_it_fits(tmp_path, monkeypatch):
     monkeypatch.setattr(Trial, "train", train)
     for system, rank, interval in [("ddp", 4, 5), *[("powersgd", 4, 5)] * 2, ("powersgd", 2, 5), ("powersgd", 2, 2)]:
         measure(Trial(system, SETTINGS, {"rank": rank}, tmp_path), interval, None, tmp_path)
-    assert trained == [("P", Link(), 5, None), ("4", Link(), 5, 3.75), ("2", Link(), 5, 3.75), ("2", Link(), 2, 3.75)]
-    assert (list(load(tmp_path).curves), load(tmp_path).runs) == (["ddp", "powersgd"], {})
+    assert trained == [("h", Link(), 5, None), ("4", Link(), 5, 3.75), ("2", Link(), 5, 3.75), ("2", Link(), 2, 3.75)]
+    assert (list(load(tmp_path).curves), load(tmp_path).runs) == (["global", "powersgd"], {})
 
 
 def test_results_of_version_1_still_open(tmp_path):

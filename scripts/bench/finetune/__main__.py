@@ -2,6 +2,7 @@
 
 \b
     python scripts/bench/finetune                      # as root; all systems
+    python scripts/bench/finetune --seed 0 --seed 1 --seed 2 --only global --only single --only local
     python scripts/bench/finetune --curves             # only the baselines' losses, which need no idle machine
     python scripts/bench/finetune --only hook          # one again; the others' saved results stay
     python scripts/bench/finetune --report             # only rebuild the table and the plot
@@ -11,6 +12,7 @@ The training is that of scripts/examples/finetune.py. docs/measured/finetune.md 
 
 from __future__ import annotations
 
+import dataclasses
 import fcntl
 import hashlib
 import os
@@ -20,6 +22,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -30,7 +33,18 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
 from kvstore.errors import KVStoreError
 from scripts.bench.finetune.driver import Trial, finished
-from scripts.bench.finetune.results import BASELINES, PLOT, RESULTS, SYSTEMS, Results, Settings, load, save, table
+from scripts.bench.finetune.results import (
+    BASELINES,
+    PLOT,
+    RESULTS,
+    SYSTEMS,
+    Results,
+    Settings,
+    load,
+    save,
+    summary,
+    table,
+)
 from scripts.bench.network import PROFILES, Link
 
 
@@ -99,13 +113,15 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--workers", type=click.IntRange(2), default=2)
 @click.option("--link", "profile", type=click.Choice(list(PROFILES)), default="ocean", help="Each worker's link.")
 @click.option("--rate", type=ABOVE_ZERO, help="Mbit/s each way, in place of the link's own rates.")
-@click.option("--steps", type=POSITIVE, default=60, help="DDP's loss after so many steps is the target.")
+@click.option("--steps", type=POSITIVE, default=120, help="DDP's loss after so many steps is the target.")
 @click.option("--batch", type=POSITIVE, default=16, help="Sequences of 64 tokens per worker and step.")
-@click.option("--lr", type=ABOVE_ZERO, default=2e-4, help="Peak learning rate.")
-@click.option("--seed", type=click.IntRange(0), default=0, help="Of the order of the data, and of dropout.")
+@click.option("--lr", type=ABOVE_ZERO, default=4e-4, help="Peak learning rate with the global batch.")
+@click.option("--worker-lr", type=ABOVE_ZERO, default=3e-4, help="The same with a worker's: single, local, torchft.")
+@click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0], help="Of the data; repeatable.")
 @click.option("--held-out", type=POSITIVE, default=64, help="Sequences to evaluate on.")
-@click.option("--eval-every", type=POSITIVE, default=5, help="Steps between evaluations; LocalSteps: --sync-every.")
+@click.option("--eval-every", type=POSITIVE, default=10, help="Steps between evaluations, if there are no rounds.")
 @click.option("--sync-every", type=POSITIVE, default=10, help="Steps between the rounds of LocalSteps.")
+@click.option("--torchft-sync-every", type=POSITIVE, default=40, help="The same for torchft, whose rounds are slow.")
 @click.option("--powersgd-rank", type=POSITIVE, default=4)
 @click.option("--timed-steps", type=POSITIVE, default=3, help="Time a baseline for at least so many steps.")
 @click.option("--time-limit", type=click.FloatRange(0), default=120.0, help="Seconds after which it is extrapolated.")
@@ -114,35 +130,52 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default="finetune-results")
 @click.option("--report", is_flag=True, help="Run nothing; rebuild the table and the plot from the results in --out.")
 def main(
-    text: TextIO | None, eval_every: int, sync_every: int, powersgd_rank: int, only: tuple[str, ...], out: Path,
-    report: bool, curves: bool, timed_steps: int, time_limit: float, **shared: Any,
+    text: TextIO | None, eval_every: int, sync_every: int, torchft_sync_every: int, powersgd_rank: int,
+    only: tuple[str, ...], seeds: tuple[int, ...], out: Path, report: bool, curves: bool, timed_steps: int,
+    time_limit: float, **shared: Any,
 ) -> None:  # fmt: skip
+    folders = {seed: out / f"seed{seed}" for seed in seeds}
+    if (out / RESULTS).exists():  # the folder of one seed
+        folders = {saved_results(out).settings.seed: out}
     if report:
-        save(saved_results(out), out)
+        for folder in folders.values():
+            save(saved_results(folder), folder)
     else:
-        possible = BASELINES if curves else SYSTEMS
-        if others := set(only) - set(possible):
-            raise click.UsageError(f"--curves is for {', '.join(BASELINES)}, not for {', '.join(sorted(others))}")
-        chosen = [name for name in SYSTEMS if name in (only or possible)]
-        intervals = {name: sync_every if name == "local" else eval_every for name in chosen}
-        if any(shared["steps"] % interval for interval in intervals.values()):
-            raise click.UsageError(
-                f"--steps must be a multiple of --eval-every ({eval_every}) and --sync-every ({sync_every})"
-            )
-        options = {"sync_every": sync_every, "rank": powersgd_rank}
-        compare(text, shared, intervals, options, None if curves else (timed_steps, time_limit), out)
-    results = saved_results(out)
-    click.echo(f"{table(results)}\nPlot: {out / PLOT}" if results.runs else f"Loss curves: {out / RESULTS}")
+        chosen = choose_systems(only, curves)
+        of_rounds = {"local": sync_every, "torchft": torchft_sync_every}
+        intervals = {name: of_rounds.get(name, eval_every) for name in chosen}
+        for name, interval in intervals.items():
+            if shared["steps"] % interval:
+                raise click.UsageError(f"--steps must be a multiple of {interval}, the steps between {name}'s losses")
+        options = {"sync_every": sync_every, "torchft_sync_every": torchft_sync_every, "rank": powersgd_rank}
+        timing = None if curves else (timed_steps, time_limit)
+        content = read_text(text)
+        for seed, folder in folders.items():
+            compare(content, shared | {"seed": seed}, intervals, options, timing, folder)
+    found = [saved_results(folder) for folder in folders.values()]
+    for results, folder in zip(found, folders.values(), strict=True):
+        click.echo(f"{table(results)}\nPlot: {folder / PLOT}\n" if results.runs else f"Loss curves: {folder / RESULTS}")
+    if len(found) > 1 and not curves:
+        click.echo(summary(found))
+
+
+def choose_systems(only: tuple[str, ...], curves: bool) -> list[str]:
+    possible = BASELINES if curves else SYSTEMS
+    if others := set(only) - set(possible):
+        raise click.UsageError(f"--curves is for {', '.join(BASELINES)}, not for {', '.join(sorted(others))}")
+    chosen = [name for name in SYSTEMS if name in (only or possible)]
+    if "torchft" in chosen and find_spec("torchft") is None:
+        raise click.UsageError("torchft is not installed: pip install torchft, or choose other systems with --only")
+    return chosen
 
 
 def compare(
-    file: TextIO | None, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, int],
+    text: str, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, int],
     timing: tuple[int, float] | None, out: Path,
 ) -> None:  # fmt: skip
     """Run the systems that `intervals` names, and save after each."""
     if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
         raise click.ClickException("network namespaces need root, and the programs ip and tc: apt install iproute2")
-    text = read_text(file)
     settings = Settings(text_sha256=hashlib.sha256(text.encode()).hexdigest(), **shared)
     results_to_extend(out, settings)
     for ending in (signal.SIGTERM, signal.SIGHUP):  # as Ctrl-C does, these end the workers and remove the network
@@ -161,19 +194,20 @@ def compare(
 def measure(trial: Trial, interval: int, timing: tuple[int, float] | None, out: Path) -> None:
     """Run one system and save it. `timing`: the limits of `Trial.time`; None computes only a baseline's curve."""
     name, settings, saved = trial.system, trial.settings, results_to_extend(out, trial.settings)
-    target = None if name == "ddp" else saved.target
     if name in BASELINES:
-        losses = saved.curves.get(name)
-        matches = losses and losses.label == trial.label and losses.curve[1].step == interval
+        source = dataclasses.replace(trial, system="global") if name == "ddp" else trial  # they compute the same
+        target = None if source.system == "global" else saved.target
+        losses = saved.curves.get(source.system)
+        matches = losses and losses.label == source.label and losses.curve[1].step == interval
         if not (losses and matches and finished(losses.curve, settings.steps, target)):
-            losses = trial.train(Link(), interval, target)
+            losses = source.train(Link(), interval, target)
             with updating(out, settings) as results:
-                results.curves[name] = losses
+                results.curves[source.system] = losses
         if timing is None:
             return
         run = trial.time(losses, *timing)
     else:
-        run = trial.train(settings.link, interval, target)
+        run = trial.train(settings.link, interval, saved.target)
     with updating(out, settings) as results:
         results.runs[name] = run
 

@@ -20,7 +20,7 @@ from typing import Any
 import click
 import msgspec
 
-from scripts.bench.finetune.results import ALONE, SYSTEMS, Point, Run, Settings
+from scripts.bench.finetune.results import ALONE, SYSTEMS, Point, Run, Settings, steps_in_flight
 from scripts.bench.network import Hosts, Link, Network, hosts, made, traffic
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -80,10 +80,15 @@ class Trial:
         return SYSTEMS[self.system].format(**self.options)
 
     def train(self, link: Link, interval: int, target: float | None) -> Run:
-        """Train until `finished`, and evaluate every `interval` steps."""
+        """Train until `finished`, and evaluate every `interval` steps.
+
+        The clock stops for that, so no round may be in flight: it would travel for free.
+        """
+        step = steps_in_flight(self.system, interval)
         with self._started(link, timing_only=False) as job:
             while not finished(job.curve, self.settings.steps, target):
-                job.train(job.curve[-1].step + interval)
+                step += interval
+                job.train(step)
             return job.run()
 
     def time(self, losses: Run, least_steps: int, time_limit: float) -> Run:

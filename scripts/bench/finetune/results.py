@@ -5,28 +5,34 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import Literal
 
 import msgspec
 from matplotlib.figure import Figure
 
+from kvstore.local_steps.overlap import longest_delay
 from scripts.bench.network import PROFILES, Link
 
 SYSTEMS = {
+    "global": "One worker, the global batch",
+    "single": "One worker, a worker's batch",
     "ddp": "DDP",
     "fp16": "DDP, fp16 hook",
     "powersgd": "DDP, PowerSGD hook, rank {rank}",
-    "single": "One worker, a worker's batch",
-    "global": "One worker, the global batch",
+    "torchft": "torchft's DiLoCo, `sync_every={torchft_sync_every}`",
     "hook": "DDP, `codec_hook()`",
     "optimizer": "`DistributedOptimizer`, `auto`",
-    "local": "`LocalSteps`, `sync_every={sync_every}`",
+    "local": '`LocalSteps`, `sync_every={sync_every}`, `delay="auto"`',
 }
-"""The label of each. DDP runs first, because its final loss is the others' target."""
+"""The label of each. `global` runs first: it computes what DDP does, and its final loss is the others' target."""
 ALONE = ("single", "global")
-BASELINES = ("ddp", "fp16", "powersgd", *ALONE)
+WITH_ROUNDS = ("torchft", "local")
+WITH_WORKER_BATCH = ("single", *WITH_ROUNDS)
+"""Their optimizers see one worker's batch, and have the learning rate `worker_lr`."""
+BASELINES = (*ALONE, "ddp", "fp16", "powersgd", "torchft")
 """Their loss curves come from an unlimited link, and their times from a second run."""
-_PALETTE = ("black", "#CC79A7", "#E69F00", "#AAAAAA", "#666666", "#56B4E9", "#0072B2", "#009E73")
+_PALETTE = ("#AAAAAA", "#666666", "black", "#CC79A7", "#E69F00", "#D55E00", "#56B4E9", "#0072B2", "#009E73")
 COLOURS = dict(zip(SYSTEMS, _PALETTE, strict=True))
 NEAR = 1.01
 RESULTS, TABLE, PLOT = "results.json", "table.md", "finetune.png"
@@ -45,12 +51,18 @@ class Settings(msgspec.Struct, frozen=True):
     held_out: int
     seed: int
     profile: str | None = None
+    worker_lr: float | None = None
 
     @property
     def link(self) -> Link:
         """The profile's link; `rate` replaces its rates."""
         link = PROFILES[self.profile] if self.profile else Link()
         return replace(link, up=self.rate, down=self.rate) if self.rate else link
+
+
+def steps_in_flight(system: str, sync_every: int) -> int:
+    """Return how many steps after a multiple of `sync_every` that round has certainly arrived."""
+    return longest_delay("auto", sync_every) if system == "local" else 0
 
 
 class Point(msgspec.Struct, frozen=True):
@@ -76,7 +88,8 @@ class Run(msgspec.Struct, frozen=True):
     timed_steps: int | None = None
 
     def at(self, step: int) -> Point:
-        return next(point for point in self.curve if point.step == step)
+        """Return the point of this step, or the next one: a delayed round arrives some steps later."""
+        return next(point for point in self.curve if point.step >= step)
 
     def first_below(self, loss: float) -> Point | None:
         return next((point for point in self.curve if point.loss is not None and point.loss <= loss), None)
@@ -106,8 +119,8 @@ class Results(msgspec.Struct):
 
     @property
     def target(self) -> float | None:
-        """DDP's final loss, once DDP has run."""
-        ddp = self.curves.get("ddp") or self.runs.get("ddp")
+        """DDP's final loss, once it is known. Results of earlier versions have a curve of DDP's own."""
+        ddp = self.curves.get("ddp") or self.curves.get("global") or self.runs.get("ddp")
         return ddp.at(self.settings.steps).loss if ddp else None
 
     def reaching(self, name: str, share: float = 1.0) -> tuple[float, float] | None:
@@ -119,11 +132,17 @@ class Results(msgspec.Struct):
         if (point := run.first_below(loss)) is None:
             return None
         before = next((earlier for earlier, later in pairwise(run.curve) if later is point), None)
-        if name == "local" or before is None or before.loss is None or point.loss is None:
+        if name in WITH_ROUNDS or before is None or before.loss is None or point.loss is None:
             return point.step, point.seconds
         excess = (loss - point.loss) / (before.loss - point.loss)
         steps, seconds = point.step - before.step, point.seconds - before.seconds
         return point.step - excess * steps, point.seconds - excess * seconds
+
+    def speed_up(self, name: str) -> float | None:
+        """Return how many times sooner a system reaches the target than the faster way to train alone."""
+        alone = [found[1] for other in ALONE if other in self.runs and (found := self.reaching(other))]
+        reached = self.reaching(name)
+        return min(alone) / reached[1] if alone and reached else None
 
     def in_order(self) -> list[tuple[str, Run]]:
         return [(name, self.runs[name]) for name in SYSTEMS if name in self.runs]
@@ -155,18 +174,30 @@ def table(results: Results) -> str:
         "peak MB: worker", "server",
     ]  # fmt: skip
     rows = [heads, ["---", *["---:"] * (len(heads) - 1)]]
-    alone = [found[1] for name in ALONE if name in results.runs and (found := results.reaching(name))]
     for name, run in results.in_order():
         end, reached = run.at(settings.steps), results.reaching(name)
+        speed_up = results.speed_up(name)
         rows.append([
             run.label, _time_to(results, name, 1.0), f"{reached[0]:.0f}" if reached else "",
-            f"{min(alone) / reached[1]:.2f}" if alone and reached else "", _time_to(results, name, NEAR),
+            f"{speed_up:.2f}" if speed_up else "", _time_to(results, name, NEAR),
             f"{run.curve[0].seconds:.1f} s", _seconds(run, end.step, end.seconds), _loss(end),
             f"{end.sent / 1e6:,.0f}", f"{run.worker_memory / 1e6:,.0f}",
             f"{run.server_memory / 1e6:,.0f}" if run.server_memory else "",
         ])  # fmt: skip
     before = "".join(f" Held-out loss before training: {_loss(run.curve[0])}." for _, run in results.in_order()[:1])
     return f"{title(settings)}.{before}\n\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + _notes(results)
+
+
+def summary(seeds: list[Results]) -> str:
+    """Return a table of each system's times to the target, and its median speed-up, over the seeds that have it."""
+    lines = ["| | seconds to DDP's final loss, by seed | speed-up over one worker, median |", "|---|---|---:|"]
+    for name in SYSTEMS:
+        having = [results for results in seeds if name in results.runs]
+        if having:
+            times = ", ".join(_time_to(results, name, 1.0) for results in having)
+            speed_up = median(results.speed_up(name) or 0.0 for results in having)
+            lines.append(f"| {having[0].runs[name].label} | {times} | {speed_up:.2f} |")
+    return "\n".join(lines) + "\n"
 
 
 def _notes(results: Results) -> str:

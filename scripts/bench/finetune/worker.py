@@ -5,6 +5,7 @@ It carries out the driver's orders, a line of JSON each, and answers each with a
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import sys
@@ -19,7 +20,7 @@ from safetensors.torch import load_file
 
 import kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
-from scripts.bench.finetune.results import ALONE, Settings
+from scripts.bench.finetune.results import ALONE, WITH_WORKER_BATCH, Settings
 from scripts.bench.network import FIRST
 from scripts.bench.systems import wrap_in_ddp
 from scripts.examples.finetune import WARMUP, evaluate
@@ -35,9 +36,12 @@ class Worker:
         self._batches = sequences["train"][rank::workers].split(batch)
         self._held_out = sequences["held_out"][rank::workers]
         self._model = self._wrapped = transformers.AutoModelForCausalLM.from_pretrained(settings.model).float()
-        self._optimizer = torch.optim.AdamW(self._model.parameters(), settings.lr, fused=True)
+        lr = settings.worker_lr if settings.worker_lr and system in WITH_WORKER_BATCH else settings.lr
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), lr, fused=True)
         self._schedule = transformers.get_inverse_sqrt_schedule(self._optimizer, WARMUP)
-        self._after_step: Callable[[], object] = lambda: None
+        self._local: LocalSteps | None = None
+        if system == "torchft":  # imports are not timed, as those of gradkv above
+            import scripts.bench.finetune.torchft_diloco  # noqa: F401
         self._steps = 0
         torch.manual_seed(1000 * settings.seed + rank)  # for dropout
 
@@ -47,7 +51,13 @@ class Worker:
             kv, parameters = kvstore.create("dist_sync"), self._model.named_parameters()
             self._optimizer = DistributedOptimizer(self._optimizer, parameters, kv, {"type": "auto"})
         elif self._system == "local":
-            self._after_step = LocalSteps(self._model, optimizer=self._optimizer, sync_every=options["sync_every"]).step
+            every = options["sync_every"]
+            self._local = LocalSteps(self._model, optimizer=self._optimizer, sync_every=every, delay="auto")
+        elif self._system == "torchft":
+            from scripts.bench.finetune.torchft_diloco import TorchftDiloco
+
+            every = options["torchft_sync_every"]
+            self._torchft = TorchftDiloco(self._model, self._optimizer, self._rank, self._workers, every)
         elif self._system not in ALONE:
             dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
             self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)
@@ -56,7 +66,8 @@ class Worker:
         for step in range(self._steps, until):
             self._train_step(self._batches[step % len(self._batches)])
             self._schedule.step()
-            self._after_step()
+            if self._local is not None:
+                self._local.step()
         self._steps = until
 
     def _train_step(self, tokens: torch.Tensor) -> None:
@@ -69,7 +80,15 @@ class Worker:
 
     def evaluate(self) -> float:
         """Return the summed loss of this worker's share of the held-out sequences."""
-        return evaluate(self._model, self._held_out) * len(self._held_out)
+        model = self._model if self._local is None else self._global_model(self._local)
+        return evaluate(model, self._held_out) * len(self._held_out)
+
+    def _global_model(self, local: LocalSteps) -> torch.nn.Module:
+        """Return the result of the last round. The worker's own weights are some steps past it, and differ by rank."""
+        model = copy.deepcopy(self._model)
+        weights = {name: weight.detach() for name, weight in model.named_parameters()}
+        local.kvstore.pull(list(weights), out=list(weights.values()))  # it has them already, so no values travel
+        return model
 
 
 def main(system: str, rank: str, workers: str, settings: str, tokens: str) -> None:
