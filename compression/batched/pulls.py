@@ -36,9 +36,9 @@ def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] 
         meta = payload.meta
         if codec != "balanced" or meta.get("whole") != 1 or meta["columns"] != columns_of(shape):
             return None
-        params = BalancedParams(bits=meta["bits"], block=meta["block"])
+        params = BalancedParams(bits=int(meta["bits"]), block=int(meta["block"]))
         context = ReceivedContext(
-            ctx.key, ctx.n, ctx.chunk, ctx.offset, dtype=ctx.dtype, shape=shape, stream=meta["stream"]
+            ctx.key, ctx.n, ctx.chunk, ctx.offset, dtype=ctx.dtype, shape=shape, stream=int(meta["stream"])
         )
         if slot_params(params, context) is not params:  # so small that a `Batch` expects it uncompressed
             return None

@@ -227,7 +227,7 @@ def _loss(point: Point) -> str:
 
 def plot(results: Results) -> Figure:
     """Held-out loss over wall time, and over steps."""
-    figure = Figure(figsize=(11, 5), layout="constrained")
+    figure = Figure(figsize=(11, 4.2), layout="constrained")
     by_time, by_step = figure.subplots(1, 2, sharey=True, width_ratios=(3, 2))
     for name, run in results.in_order():
         losses = [point.loss for point in run.curve]
@@ -240,11 +240,10 @@ def plot(results: Results) -> Figure:
         if results.target:
             axes.axhline(results.target, color="black", linestyle="--", linewidth=0.8, label="DDP's final loss")
         axes.grid(alpha=0.3)
-    by_time.set_xscale("symlog", linthresh=10, linscale=0.5)
-    longest = max(run.curve[-1].seconds for run in results.runs.values())
-    ticks = [tick for tick in (0, *(n * 10**power for power in range(1, 6) for n in (1, 3))) if tick <= longest]
-    by_time.set_xticks(ticks, map(str, ticks))
-    by_time.set(xlabel="seconds, start-up included (logarithmic from 10)", ylabel="held-out loss")
+    # Systems that are bound by the link would dwarf the comparison with one worker.
+    shown = [run for name, run in results.runs.items() if name in (*ALONE, "local")] or results.runs.values()
+    longest = max(run.curve[-1].seconds for run in shown)
+    by_time.set(xlabel="seconds, start-up included", ylabel="held-out loss")
     by_time.set_xlim(0, 1.05 * longest)
     by_step.set(xlabel="steps", xlim=(0, None))
     by_step.locator_params("x", integer=True)

@@ -1,4 +1,4 @@
-"""torchft's DiLoCo, as a system of the fine-tuning benchmark. Needs `pip install torchft`."""
+"""torchft's DiLoCo, as a system of the fine-tuning benchmark. Needs `pip install torchft 'opentelemetry-sdk<1.40'`."""
 
 from __future__ import annotations
 
