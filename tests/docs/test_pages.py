@@ -50,18 +50,13 @@ def run_job(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return lambda code: make_job(workers=2).parallel(lambda kv: work(code, kv))
 
 
-def test_the_first_job_sums(run_job: Any) -> None:
-    _, code = programs("begin/start.md")  # test_torch_page.py runs the first
-    assert run_job(code) == [["the sum is [3. 3. 3.]"]] * 2
-
-
 def test_row_sparse_keys_are_updated_lazily(run_job):
-    _, code = programs("how_to/sparse.md")  # test_torch_page.py runs the first
+    (code,) = programs("reference/sparse.md")
     assert run_job(code) == [[code.rstrip().rpartition("# ")[2]]] * 2
 
 
 def test_the_store_applies_compressed_gradients(run_job: Any) -> None:
-    code, _ = programs("how_to/store.md")
+    (code,) = programs("how_to/store.md")
     assert run_job(code) == [["0.90"]] * 2
 
 
@@ -120,7 +115,7 @@ def test_the_site_has_no_dead_links(tmp_path: Path) -> None:
 
 def test_the_store_updates_the_rows_of_a_batch():
     names = {}
-    exec(programs("how_to/store.md")[1], names)
+    exec(programs("reference/store.md")[0], names)
     before, after = names["batch"], names["kv"].row_sparse_pull("items", row_ids=[3, 7])
     assert before.indices.tolist() == [3, 7]
     assert after.values == pytest.approx(before.values - 0.1, abs=1e-6)

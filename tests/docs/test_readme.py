@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.server.measure.plan import RULE
 from tests.docs.markdown import python_blocks
 from tests.scripts.test_examples import run_program
 
@@ -26,3 +27,13 @@ def test_program(command: str, text: str, tmp_path: Path, request: pytest.Fixtur
 
 def test_programs_are_found() -> None:
     assert len(PROGRAMS) == len(re.findall(r"^ *# .*train\.py$", README.read_text(), re.MULTILINE)) > 0
+
+
+def test_the_rule_for_choosing_is_the_same_everywhere() -> None:
+    def rule(page: str) -> str:
+        text = re.sub(r"\]\(.*?\)", "]", (README.parent / page).read_text())
+        return re.findall(r"^1\. Start with (?s:.*?) Horovod scripts\.", text, re.MULTILINE)[0]
+
+    assert rule("README.md") == rule("docs/index.md") == rule("docs/begin/start.md")
+    assert "if steps still wait for the network, or if machines come and go" in rule("README.md")
+    assert "if steps still wait for the network, or if machines come and go" in RULE

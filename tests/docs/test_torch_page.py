@@ -10,12 +10,15 @@ import pytest
 from tests.docs.markdown import python_blocks
 from tests.scripts.test_examples import ROOT, run_program
 
-PAGES = ("how_to/torch", "how_to/ddp_hook", "how_to/local_steps", "how_to/fsdp2", "begin/start", "how_to/sparse")
+PAGES = (
+    "begin/start", "how_to/ddp_hook", "how_to/local_steps", "how_to/torch", "how_to/fsdp2", "how_to/sparse",
+    "reference/store", "coming_from/mxnet",
+)  # fmt: skip
 TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
-PROGRAMS = [block for block in python_blocks(TEXT) if "import torch" in block]
+PROGRAMS = [block for block in python_blocks(TEXT) if block.startswith("# ") and "import torch" in block]
 
 
-@pytest.mark.parametrize("number", range(9))
+@pytest.mark.parametrize("number", range(10))
 def test_program(number: int, tmp_path: Path, preloaded: list[str]) -> None:
     first, code = PROGRAMS[number].strip().split("\n", 1)
     path = tmp_path / "train.py"
@@ -29,4 +32,4 @@ def test_program(number: int, tmp_path: Path, preloaded: list[str]) -> None:
 
 
 def test_all_programs_are_run() -> None:
-    assert len(PROGRAMS) == 9
+    assert len(PROGRAMS) == 10

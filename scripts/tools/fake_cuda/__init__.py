@@ -13,5 +13,5 @@ of dtypes and devices, pinned memory, streams, `ProcessGroupNCCL` and the framew
 | `batch_norm` | the operators of `SyncBatchNorm`, which have no CPU kernel |
 | `counters` | launches, waits, copies and memory of this process |
 
-docs/how_to/gpus.md says what this can show.
+docs/reference/gpus.md says what this can show.
 """
