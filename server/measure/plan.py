@@ -339,5 +339,5 @@ def print_plan(job: Job, found: Sequence[Way]) -> None:
     if job.loss > 0.05:
         console().print("Above 5 % packet loss TCP stalls in retransmission timeouts: expect much longer steps.")
     console().print("PowerSGD is listed for comparison: it needs more steps to reach the same loss.")
-    console().print(RULE)
+    console().print(f"{RULE} Steps count as waiting below a utilization of {BUSY:.0%}.")
     console().print(verdict(found, job))
