@@ -72,6 +72,16 @@ def test_the_clock_stops_only_when_no_round_is_in_flight(system, stops, monkeypa
     assert [point.step for point in points[1:]] == stops
 
 
+@pytest.mark.parametrize(("system", "timed_steps"), [("ddp", 3), ("torchft", 5)])
+def test_extrapolation_begins_only_after_a_round(system, timed_steps, monkeypatch, tmp_path):
+    timed = Run("slow", [Point(0, 0, 0, None)], 1, None)
+    job = SimpleNamespace(curve=timed.curve, run=lambda: timed)
+    job.train = lambda step: timed.curve.append(Point(step, 100 * step, 0, None))
+    monkeypatch.setattr(Trial, "_started", lambda *_, **__: nullcontext(job))
+    losses = Run("slow", curve(1, 5.0, 4.5, 4.0), 1, None)
+    assert Trial(system, SETTINGS, {}, tmp_path).time(losses, 3, time_limit=1).timed_steps == timed_steps
+
+
 def test_extrapolation_leaves_out_the_first_step_and_keeps_what_was_timed():
     losses = Run("DDP", curve(0.1, 5.0, 4.4, 4.0), 1, None)
     timed = [Point(0, 2, 0, None), Point(1, 52, 10, None), Point(3, 72, 30, None), Point(5, 92, 50, None)]
