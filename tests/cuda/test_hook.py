@@ -45,9 +45,9 @@ def test_two_stages_add_one_encoding_and_one_wait(preloaded):
     assert 0 < counts["waits"] <= 4
 
 
-def test_a_round_of_local_steps_copies_the_model_once_each_way(preloaded):
-    counts = device_counts(preloaded, "--only local --gpus 2 --width 128")
-    assert counts["launches"] <= 105
-    assert 0 < counts["waits"] <= 39
-    for direction in ("bytes_to_host", "bytes_to_device"):
-        assert counts[direction] < 1.05 * counts["model_bytes"]
+def test_a_round_of_local_steps_copies_only_encoded_bytes(preloaded):
+    counts = device_counts(preloaded, "--only local --gpus 2")
+    assert counts["launches"] <= 260
+    assert 0 < counts["waits"] <= 17
+    assert counts["bytes_to_host"] < counts["model_bytes"] / 12
+    assert counts["bytes_to_device"] < counts["model_bytes"] / 7
