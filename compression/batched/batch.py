@@ -15,10 +15,10 @@ A device that flushes subnormal numbers to zero (MPS) also does so in what it de
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -37,6 +37,7 @@ _SLABS_OF_TERMS = 2
 """Decoding takes half the scratch memory of encoding, so the terms of a sum are decoded in slabs of twice the size."""
 _PLANS = 512
 """This many layouts keep their plan. Layers of the same shapes share one."""
+_Item = TypeVar("_Item")
 
 
 class Encoded(NamedTuple):
@@ -216,6 +217,19 @@ class Batch:
             groups.append(_Group(positions, coder, params.type != "none" and feedback_enabled(make_codec(params))))
         lengths = [ctx.n for ctx in layout]
         return _Slab(chunks, slice(start, start + sum(lengths)), lengths, groups)
+
+
+def slab_runs(items: Sequence[_Item], most: int, elements_of: Callable[[_Item], int]) -> Iterator[list[_Item]]:
+    """Yield consecutive items of up to `most` elements together. A larger item is alone."""
+    run: list[_Item] = []
+    elements = 0
+    for item in items:
+        if run and elements + elements_of(item) > most:
+            yield run
+            run, elements = [], 0
+        run.append(item)
+        elements += elements_of(item)
+    yield run
 
 
 def planned(chunks: Sequence[tuple[Params, Context]], device: torch.device) -> Batch:

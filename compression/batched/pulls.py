@@ -6,14 +6,14 @@ The result has the same bits as that of `copies.add_difference` on the host, whi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from kvstore.compression.batched.batch import SLAB, planned
+from kvstore.compression.batched.batch import SLAB, planned, slab_runs
 from kvstore.compression.batched.slots import ReceivedContext, slot_params
 from kvstore.compression.codec import Params
 from kvstore.compression.codecs.balanced import BalancedParams, columns_of
@@ -48,25 +48,12 @@ def updates_of(copy: Tensor, differences: Iterable[Difference]) -> list[Update] 
 
 def apply_updates(updates: Iterable[Update]) -> None:
     """Add the decoded differences to their targets, without waiting for the device."""
-    alike = defaultdict(list)
+    groups = defaultdict(list)
     for update in updates:
-        alike[update.target.device, update.target.dtype].append(update)
-    for group in alike.values():
-        for run in _runs(group):
+        groups[update.target.device, update.target.dtype].append(update)
+    for group in groups.values():
+        for run in slab_runs(group, SLAB, lambda update: update.context.n):
             _apply(run)
-
-
-def _runs(updates: list[Update]) -> Iterator[list[Update]]:
-    """Yield at most `SLAB` elements at a time, which bounds the scratch memory."""
-    run: list[Update] = []
-    elements = 0
-    for update in updates:
-        if run and elements + update.context.n > SLAB:
-            yield run
-            run, elements = [], 0
-        run.append(update)
-        elements += update.context.n
-    yield run
 
 
 def _apply(run: list[Update]) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from kvstore.compression.batched.batch import SLAB, planned
+from kvstore.compression.batched.batch import SLAB, planned, slab_runs
 from kvstore.compression.batched.coders import assuming_live_rows
 from kvstore.compression.batched.slots import from_slot, supports
 from kvstore.compression.batched.transfers import to_host
@@ -61,7 +61,8 @@ def prepare_on_device(gradients: Sequence[Gradient]) -> dict[Key, Prepared]:
     alike = defaultdict(list)
     for gradient in filter(_suits_device, gradients):
         alike[gradient.tensor.device, gradient.tensor.dtype].append(gradient)
-    runs = [run for group in alike.values() for run in _runs(group) if any(gradient.codec for gradient in run)]
+    runs = [run for group in alike.values() for run in slab_runs(group, SLAB, lambda gradient: gradient.encoder.n)]
+    runs = [run for run in runs if any(gradient.codec for gradient in run)]
     prepared: dict[Key, Prepared] = {}
     for exact in (False, True):
         encoded = [_EncodedRun(run, exact) for run in runs]
@@ -82,19 +83,6 @@ def _suits_device(gradient: Gradient) -> bool:
     if encoder.residual is not None and not gradient.feedback:  # an earlier codec left it, and the host sends it once
         return False
     return gradient.codec is not None or encoder.n < CHUNK_ELEMENTS
-
-
-def _runs(gradients: Sequence[Gradient]) -> Iterator[list[Gradient]]:
-    """Yield keys that are copied into one flat tensor. A key larger than `SLAB` is alone, and needs no copy."""
-    run: list[Gradient] = []
-    n = 0
-    for gradient in gradients:
-        if run and n + gradient.encoder.n > SLAB:
-            yield run
-            run, n = [], 0
-        run.append(gradient)
-        n += gradient.encoder.n
-    yield run
 
 
 class _EncodedRun:
