@@ -82,7 +82,7 @@ class Trial:
     def train(self, link: Link, interval: int, target: float | None) -> Run:
         """Train until `finished`, and evaluate every `interval` steps.
 
-        The clock stops for that, so no round may be in flight: it would travel for free.
+        The clock stops for that, so no round may be in flight: its transfer would not be timed.
         """
         step = steps_in_flight(self.system, interval)
         with self._started(link, timing_only=False) as job:

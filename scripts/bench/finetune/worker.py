@@ -87,7 +87,7 @@ class Worker:
         """Return the result of the last round. The worker's own weights are some steps past it, and differ by rank."""
         model = copy.deepcopy(self._model)
         weights = {name: weight.detach() for name, weight in model.named_parameters()}
-        local.kvstore.pull(list(weights), out=list(weights.values()))  # it has them already, so no values travel
+        local.kvstore.pull(list(weights), out=list(weights.values()))  # it has them already, so none are sent
         return model
 
 
