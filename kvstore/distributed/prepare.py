@@ -87,7 +87,9 @@ def _dense_pushes(
     if policy is not None:
         policy.watch.look(encoded)  # warns of ill-suited settings
     for gradient, prepared in zip(gradients, encoded, strict=True):
-        pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
+        value = dense[gradient.key][0]
+        norms = value.chunk_norms if isinstance(value, PseudoGradient | DevicePseudoGradient) else ()
+        pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers, norms)
     return pushes
 
 

@@ -56,10 +56,11 @@ class KeyPush(ABC):
 class DensePush(KeyPush):
     """A dense gradient, or the sum of the gradients of so many `workers` of one machine."""
 
-    def __init__(self, key: DistKey, prepared: Prepared, workers: int = 1) -> None:
+    def __init__(self, key: DistKey, prepared: Prepared, workers: int = 1, chunk_norms: Sequence[float] = ()) -> None:
         super().__init__(key, prepared.parts, prepared.flat)
         self._prepared = prepared
         self._workers = workers
+        self._chunk_norms = tuple(chunk_norms)
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key, prepared = self.key, self._prepared
@@ -94,6 +95,7 @@ class DensePush(KeyPush):
             whole=chunk.whole,
             workers=self._workers,
             magnitude=_magnitude_of(key),
+            norms=self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1],
         )
         push = Push(key.server(chunk.index), entry, memoryview(chunk.payload.data), priority)
         if chunk.whole:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Mapping
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from kvstore.compression.batched.pulls import Update, apply_updates, updates_of
 from kvstore.compression.batched.transfers import to_host
+from kvstore.compression.codec import chunk_length
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -75,16 +77,20 @@ class DeviceWeights:
         return current
 
     @staticmethod
-    def pseudo_gradients(origins: Mapping[Key, Any], sent: Mapping[Key, Tensor]) -> dict[Key, DevicePseudoGradient]:
+    def pseudo_gradients(
+        origins: Mapping[Key, Any], sent: Mapping[Key, Tensor], chunk_elements: int
+    ) -> dict[Key, DevicePseudoGradient]:
         """Return `origins - sent`. This waits once for each device, to read the norms."""
         gradients = {}
         for device in {tensor.device for tensor in sent.values()}:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
             starts = [_beside(sent[key], origins[key]) for key in keys]
             differences = torch._foreach_sub(starts, [sent[key] for key in keys])
-            (norms,) = to_host([torch.stack(torch._foreach_norm(differences, 2, torch.float32))])
-            for key, difference, norm in zip(keys, differences, norms.tolist(), strict=True):
-                gradients[key] = DevicePseudoGradient(difference, norm)
+            chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
+            (norms,) = to_host([torch.stack(torch._foreach_norm(list(chain(*chunks)), 2, torch.float32))])
+            remaining = iter(norms.tolist())
+            for key, difference, own_chunks in zip(keys, differences, chunks, strict=True):
+                gradients[key] = DevicePseudoGradient(difference, list(islice(remaining, len(own_chunks))))
         return gradients
 
     @staticmethod

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
@@ -252,14 +253,17 @@ class Fragment:
         self, round: Round, on_device: Mapping[Key, Any]
     ) -> dict[Key, PseudoGradient | DevicePseudoGradient]:
         origins = {key: self._origin(key) for key in round.sent}
+        chunk_elements = getattr(self._kv, "chunk_elements", CHUNK_ELEMENTS)  # only a distributed store has its own
         gradients: dict[Key, PseudoGradient | DevicePseudoGradient] = {}
         if self._device is not None and on_device:
             from_global = {key: on_device[key] for key in on_device if origins[key] is self.global_weights[key]}
             origins |= self._device.global_weights(self.global_weights, from_global)
-            gradients |= self._device.pseudo_gradients(origins, {key: round.sent[key] for key in on_device})
+            gradients |= self._device.pseudo_gradients(
+                origins, {key: round.sent[key] for key in on_device}, chunk_elements
+            )
         for key, sent in round.sent.items():
             if key not in on_device:
-                gradients[key] = PseudoGradient(host_view(origins[key], key), sent, is_snapshot=not round.borrowed)
+                gradients[key] = PseudoGradient(host_view(origins[key], key), sent, not round.borrowed, chunk_elements)
         return {key: gradients[key] for key in round.sent}  # all workers push in the same order
 
     def _origin(self, key: Key) -> Any:

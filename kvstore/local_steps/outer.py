@@ -1,7 +1,6 @@
 """The outer optimizer: the step that the servers take with the mean pseudo-gradient, and its default settings.
 
-The default is the spectral merge, and gains momentum over the first rounds. Momentum multiplies the effective outer
-learning rate, which pays in long runs and harms short ones, such as most fine-tuning (docs/measured/outer.md).
+The default is the scaled merge, at rate 1 and without momentum (docs/measured/outer.md).
 """
 
 from __future__ import annotations
@@ -22,14 +21,15 @@ from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
 from kvstore.shared_types import Key
 from kvstore.validation import convert_value, wrong_parameter
 
-Merge: TypeAlias = Literal["spectral", "mean"]
+Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
 
 
 class DilocoParams(MomentumParams, frozen=True, kw_only=True):
     """The rate and momentum that the paper found best; `momentum` 0 keeps no state.
 
     With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
-    With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first. None is "mean".
+    With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first, and with "scaled" through
+    `scaled_merge`, which a server applies when it sums a round. None is "mean".
     """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.7
@@ -73,17 +73,16 @@ class Diloco(MomentumRule[DilocoParams]):
 
 
 MOMENTUM_MIN_STEPS = 30
-"""With fewer steps between rounds, there is no outer momentum unless it is asked for."""
+"""With fewer steps between rounds, the other merges have no momentum unless it is asked for."""
 DILOCO_MOMENTUM_MIN_STEPS = 50
 """The same for DiLoCo's 0.9, which a given `outer_lr` implies."""
-DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.5, momentum_warmup=16, merge="spectral")
-_WITHOUT_MOMENTUM = make_spec(DEFAULT, momentum=0.0, momentum_warmup=None)
+DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.0, merge="scaled")
 
 
 def outer_optimizer(
     lr: float | None,
     momentum: float | None,
-    sync_every: int,
+    sync_every: int | Literal["auto"],
     compression_params: Mapping[str, Any] | str | None,
     merge: Merge | None = None,
 ) -> OptimizerSpec:
@@ -92,8 +91,8 @@ def outer_optimizer(
     Those rates are meant for the plain mean, so giving either makes it the default merge.
 
     Raises:
-        ParameterError: `merge` is unknown, or momentum or the spectral merge is combined with a codec that carries part
-            of a push over to later rounds.
+        ParameterError: `merge` is unknown, or momentum or a merge other than the mean is combined with a codec that
+            carries part of a push over to later rounds.
     """
     if merge is not None:
         merge = convert_value(merge, Merge, "outer_merge", "LocalSteps")
@@ -103,17 +102,22 @@ def outer_optimizer(
             "each update by several rounds, and the outer momentum amplifies it, which ruins training"
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
-    if codec and merge == "spectral":
+    if codec and merge not in (None, "mean"):
         allowed = (
             "{'type': 'auto'} or another codec without error feedback, or outer_merge='mean': this codec delays part "
-            "of each update, and the parts no longer add up to the update after the spectral merge"
+            f"of each update, and the parts no longer add up to the update after the {merge} merge"
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
+    if merge == "scaled":
+        return make_spec(DEFAULT, learning_rate=1.0 if lr is None else lr, momentum=momentum or 0.0)
+    steps = 1 if sync_every == "auto" else sync_every  # automatic rounds may be very short
     if lr is None and momentum is None and not codec:
-        default = _WITHOUT_MOMENTUM if sync_every < MOMENTUM_MIN_STEPS else DEFAULT
-        return default if merge is None else make_spec(default, merge=merge)
+        if merge is None:
+            return DEFAULT
+        if steps >= MOMENTUM_MIN_STEPS:
+            return make_spec(DEFAULT, momentum=0.5, momentum_warmup=16, merge=merge)
     if momentum is None:
-        momentum = 0.0 if codec or sync_every < DILOCO_MOMENTUM_MIN_STEPS else 0.9
+        momentum = 0.0 if codec or steps < DILOCO_MOMENTUM_MIN_STEPS else 0.9
     if lr is None:
         lr = 0.7 if momentum else 1.0
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
@@ -121,7 +125,7 @@ def outer_optimizer(
 
 def is_default(spec: OptimizerSpec) -> bool:
     """Return whether `outer_optimizer` chose this one without any outer setting, so a checkpoint's takes precedence."""
-    return spec is DEFAULT or spec is _WITHOUT_MOMENTUM
+    return spec is DEFAULT
 
 
 def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:

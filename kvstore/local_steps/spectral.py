@@ -34,17 +34,28 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
     A whole key is cut as the servers' chunks are by default, so that all stores compute the same bits. Vectors, and
     rows that a chunk holds only in part, are unchanged.
     """
-    if sum(size > 1 for size in shape) < 2:
-        return
-    columns, length = columns_of(shape), chunk_length(math.prod(shape))
+    length = chunk_length(math.prod(shape))
     for start in range(0, grad.size, length):
-        chunk = grad[start : start + length][-(offset + start) % columns :]
-        if (rows := chunk.size // columns) > 1 and columns > 1:
-            matrix = chunk[: rows * columns].reshape(rows, columns)
-            if rows > BLOCK and BLOCK < columns <= SHORT_ROW:
-                flatten_rows_and_columns(matrix)
-            else:
-                flatten_spectrum(matrix)
+        matrix = whole_rows(grad[start : start + length], shape, offset + start)
+        if matrix is None:
+            continue
+        rows, columns = matrix.shape
+        if rows > BLOCK and BLOCK < columns <= SHORT_ROW:
+            flatten_rows_and_columns(matrix)
+        else:
+            flatten_spectrum(matrix)
+
+
+def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | None:
+    """Return a view of the rows that lie wholly within a chunk, or None unless they are a matrix."""
+    if sum(size > 1 for size in shape) < 2:
+        return None
+    columns = columns_of(shape)
+    chunk = chunk[-offset % columns :]
+    rows = chunk.size // columns
+    if rows < 2 or columns < 2:
+        return None
+    return chunk[: rows * columns].reshape(rows, columns)
 
 
 @np.errstate(all="ignore")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
+from kvstore.compression.codec import CHUNK_ELEMENTS, chunk_length
 from kvstore.compression.copies import LazyDifference
 from kvstore.errors import NonFiniteError
 from kvstore.values.dtypes import NDArray
@@ -47,10 +50,20 @@ class PseudoGradient(LazyDifference):
     encode them after the call has returned.
     """
 
-    def __init__(self, first: NDArray, second: NDArray, is_snapshot: bool = False) -> None:
+    def __init__(
+        self, first: NDArray, second: NDArray, is_snapshot: bool = False, chunk_elements: int = CHUNK_ELEMENTS
+    ) -> None:
         super().__init__(first, second)
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
+        length = chunk_length(self.size, chunk_elements)
+        chunks = (slice(start, start + length) for start in range(0, max(self.size, 1), length))
+        self.chunk_norms = [LazyDifference(self._first[chunk], self._second[chunk]).norm for chunk in chunks]
+        """For the outer step. The servers see only decoded pushes, which a codec's noise has lengthened."""
+
+    @cached_property
+    def norm(self) -> float:
+        return math.hypot(*self.chunk_norms)
 
 
 @dataclass(eq=False)
@@ -58,5 +71,9 @@ class DevicePseudoGradient:
     """The same for weights on a GPU. `array` is the difference, a PyTorch tensor that the store encodes there."""
 
     array: Any
-    norm: float
+    chunk_norms: list[float]
     contribution: Contribution | None = None
+
+    @property
+    def norm(self) -> float:
+        return math.hypot(*self.chunk_norms)

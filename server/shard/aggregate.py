@@ -49,6 +49,7 @@ class Aggregate(Attendance):
         whole_key: pushes of this round that each encode the whole key, of which this chunk is a part.
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
+        norms: by rank, that of its pseudo-gradient in this chunk, before compression.
         total: what the round came to, once it is complete: a sum, or why it is aborted.
     """
 
@@ -57,6 +58,7 @@ class Aggregate(Attendance):
         self.whole_key: Aggregate | None = None
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
+        self.norms: dict[int, float] = {}
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
@@ -110,6 +112,7 @@ class Aggregate(Attendance):
         self.absent |= ranks
         for rank in ranks:
             self._held.pop(rank, None)
+            self.norms.pop(rank, None)
             self._sent_indices.pop(rank, None)
         if self.whole_key is not None:
             self.whole_key.leave_out(ranks)

@@ -54,7 +54,7 @@ class AsyncUpdates(Updates):
         open_round = chunk.open.get((owner, chunk.done[owner] + 1))
         return open_round is not None and owner in open_round.settled
 
-    def _total(self, complete: Aggregate) -> Array:
+    def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
         return complete.finish()
 
     def _update(self, chunks: list[StoredChunk], total: Array, owner: int) -> KVStoreError | None:

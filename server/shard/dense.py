@@ -61,6 +61,8 @@ class DenseChunk(StoredChunk):
                 open_round.join(whole_key, chunk.span, rank)
         for open_round in rounds.values():
             open_round.missing_gradients -= entry.workers - 1
+        for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # a plain gradient has none
+            open_round.norms[rank] = norm
         stored.count_push(push.codec, push.payload, context)
 
     def _codec_of(self, entry: PushEntry, rank: int) -> Codec:

@@ -160,7 +160,7 @@ class Updates(ABC):
             for oldest in sorted(chunk.left_out)[:-KEPT_FAILURES]:
                 del chunk.left_out[oldest]
         if error is None:
-            complete.total = self._total(complete)
+            complete.total = self._total(chunk, complete)
         else:
             complete.accumulate()
             complete.total = error
@@ -223,7 +223,7 @@ class Updates(ABC):
         """Return whether the owner's next round lacks no push."""
 
     @abstractmethod
-    def _total(self, complete: Aggregate) -> Array:
+    def _total(self, chunk: StoredChunk, complete: Aggregate) -> Array:
         """Return the gradient of a round that is not aborted."""
 
     @abstractmethod

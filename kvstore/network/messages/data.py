@@ -27,7 +27,8 @@ class PushEntry(Entry, frozen=True):
     `whole`: the payload is the whole key, pushed as its chunk 0, and stands for a push of every chunk.
     `failure`: why there is no payload: the round is aborted, unless an earlier message brought this push.
     `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
-    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round."""
+    `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round.
+    `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for."""
 
     key: Key
     chunk: Count
@@ -38,6 +39,7 @@ class PushEntry(Entry, frozen=True):
     failure: Failure | None = None
     workers: Count = 1
     magnitude: Magnitude | None = None
+    norms: tuple[float, ...] = ()
 
 
 class ChunkEntry(Entry, frozen=True):

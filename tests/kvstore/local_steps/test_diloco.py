@@ -132,8 +132,10 @@ def test_two_bits_come_close(make_job: Any) -> None:
 @pytest.mark.parametrize(
     ("settings", "lr", "momentum"),
     [
-        ({"sync_every": 29}, 1.0, [0.0] * 20),
-        ({"sync_every": 30}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
+        ({"sync_every": 50}, 1.0, [0.0] * 20),
+        ({"sync_every": 50, "outer_merge": "scaled", "outer_lr": 0.5}, 0.5, [0.0] * 3),
+        ({"sync_every": 29, "outer_merge": "spectral"}, 1.0, [0.0] * 20),
+        ({"sync_every": 30, "outer_merge": "spectral"}, 1.0, [0.5 * min(1, done / 16) ** 2 for done in range(20)]),
         ({"sync_every": 50, "learning_rate": 0.5}, 0.5, [0.9] * 3),
         ({"sync_every": 49, "learning_rate": 0.5}, 0.5, [0.0] * 3),
         ({"sync_every": 50, "momentum": 0.5}, 0.7, [0.5] * 3),
@@ -153,10 +155,10 @@ def test_outer_settings_that_are_left_out(settings, lr, momentum):
         np.testing.assert_allclose(weights["w"], expected, rtol=1e-5)
 
 
-def test_the_default_warms_up_identically_on_any_number_of_servers_and_across_a_snapshot(make_job, tmp_path):
+def test_the_momentum_warms_up_identically_on_any_number_of_servers_and_across_a_snapshot(make_job, tmp_path):
     def train(store):
         weights = start()
-        local = kvstore.LocalSteps(store, weights, 50)
+        local = kvstore.LocalSteps(store, weights, 50, outer_merge="spectral")
         while local.steps < 300:
             advance(weights, store.rank, local.steps)
             local.step(weights)

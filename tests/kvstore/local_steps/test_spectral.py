@@ -1,4 +1,4 @@
-"""The spectral merge as the default outer step of `LocalSteps`: stores, shapes, types, settings and checkpoints."""
+"""The spectral merge as the outer step of `LocalSteps`: stores, shapes, types, settings and checkpoints."""
 
 import ml_dtypes
 import numpy as np
@@ -17,6 +17,7 @@ SHAPES = {
     "experts": (3, 40, 64), "tiny": (2, 2), "column": (50, 1), "bias": (9000,), "scalar": (), "empty": (0, 4),
 }  # fmt: skip
 """The first two have several chunks, which begin and end within rows."""
+SPECTRAL = {"outer_merge": "spectral"}
 CHANGE = np.diag([16, 1]).astype("f4")
 MERGED = np.diag([4, 1]) * np.sqrt(257 / 17)
 
@@ -26,7 +27,7 @@ def trained(store, dtype="f4", same_data=False, rounds=3, **settings):
     rng = np.random.default_rng(0)
     before = {key: np.array(rng.standard_normal(shape), dtype) for key, shape in SHAPES.items()}
     weights = {key: array.copy() for key, array in before.items()}
-    local = kvstore.LocalSteps(store, weights, 50, **settings)
+    local = kvstore.LocalSteps(store, weights, 50, **SPECTRAL | settings)
     while local.steps < 50 * rounds:
         rng = np.random.default_rng([local.steps, 0 if same_data else store.rank])
         for key, array in weights.items() if local.syncs_next else ():
@@ -55,8 +56,9 @@ def first_step(**settings):
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
-        ({}, MERGED),
-        ({"sync_every": 5}, MERGED),
+        ({}, CHANGE),
+        (SPECTRAL, MERGED),
+        (SPECTRAL | {"sync_every": 5}, MERGED),
         ({"outer_merge": "mean"}, CHANGE),
         ({"outer_momentum": 0}, CHANGE),
         ({"outer_lr": 0.5}, 0.5 * 1.9 * CHANGE),
@@ -116,7 +118,7 @@ def test_a_row_sparse_key_keeps_the_mean(lazy):
 
 @pytest.mark.parametrize("sync_every", [5, 50])
 @pytest.mark.parametrize("source", ["periodic", "saved"])
-@pytest.mark.parametrize(("began_with", "step"), [({}, MERGED), ({"outer_momentum": 0}, CHANGE)])
+@pytest.mark.parametrize(("began_with", "step"), [(SPECTRAL, MERGED), ({"outer_momentum": 0}, CHANGE)])
 def test_a_resumed_job_keeps_its_merge(make_job, tmp_path, sync_every, source, began_with, step):
     """`outer_momentum=0` writes the optimizer that was the default for short rounds before there was a merge."""
 
