@@ -212,6 +212,7 @@ def _packet_loss(text: str) -> float:
 @click.option("--bandwidth", default="100Mbit/s", metavar="RATE", help=_BANDWIDTH)
 @click.option("--upload", metavar="RATE", help="A worker's upload rate, if it differs from --bandwidth.")
 @click.option("--download", metavar="RATE", help="A worker's download rate, if it differs from --bandwidth.")
+@click.option("--first-bandwidth", metavar="RATE", help="That of the machine that runs gradkv launch, if it differs.")
 @click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
 @click.option(
     "--latency", "--rtt", type=Amount(MILLISECONDS, "duration"), default="1ms",
@@ -245,16 +246,31 @@ def plan(
     """
     from kvstore.server.measure import plan as planning
     from kvstore.server.measure.codecs import parse_bandwidth
+    from kvstore.server.tables import console
 
     if workers % gpus_per_machine or workers == gpus_per_machine:
         text = f"{gpus_per_machine}, allowed: a number that divides the {workers} --workers among two or more machines"
         raise click.BadParameter(text, param_hint="--gpus-per-machine")
     both = parse_bandwidth(bandwidth)
-    given = {name: parse_bandwidth(text, f"--{name}") for name, text in rates.items() if text is not None}
+    given = {
+        name: parse_bandwidth(text, "--" + name.replace("_", "-")) for name, text in rates.items() if text is not None
+    }
     upload, download = given.get("upload", both), given.get("download", both)
-    job = planning.Job(workers, params, step_time, upload, latency / 1000, loss, download, gpus_per_machine)
+    job = planning.Job(
+        workers,
+        params,
+        step_time,
+        upload,
+        latency / 1000,
+        loss,
+        download,
+        gpus_per_machine,
+        given.get("first_bandwidth"),
+    )
     codecs = {text: planning.measure_codec(text, workers) for text in chosen}
     planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
+    for name, codings in codecs.items():
+        console().print(planning.launch_verdict(job, name, *codings))
     return 0
 
 

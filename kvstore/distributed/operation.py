@@ -51,6 +51,11 @@ class Operation:
     """Receives the size in bytes of each pushed chunk that the server has, or that is given up."""
     extends: bool = True
     """Whether progress moves the deadline."""
+    acknowledged_at: float | None = None
+    """When a server last acknowledged one of its pushes."""
+    has_values: bool = False
+    pushed_bytes: int = 0
+    pulled_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.timeout, self.all_parts = self.deadline - self.started, self.parts
@@ -62,6 +67,13 @@ class Operation:
         """Let the timeout run from the time of some progress."""
         if self.extends:
             self.deadline = max(self.deadline, progressed_at + self.timeout)
+
+    def note_value(self, size: int, now: float) -> None:
+        """Note that a pulled value of so many bytes has arrived."""
+        if not self.has_values and self.acknowledged_at is not None:
+            self.handle.idle_seconds = now - self.acknowledged_at
+        self.has_values = True
+        self.pulled_bytes += size
 
     def fail(self, error: KVStoreError) -> None:
         """End with an error, unless it has ended. Its pushes are still delivered, since their rounds are counted."""

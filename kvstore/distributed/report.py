@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from kvstore.compression.sent_share import share_of
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerStateMachine
-from kvstore.network.report import KeyGroup, Report
+from kvstore.network.report import Exchanges, KeyGroup, Report
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
@@ -61,7 +61,8 @@ class Reporter:
             only_zeros=bool(gradients) and all(key.encoder.sent.only_zeros for key in gradients),
             logged=self._logged.take(),
             groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,
-            left_out=_left_out(keys),
+            left_out=_left_out(keys), exchanges=session.exchanges if session else Exchanges(),
+            peak_bandwidth=session.peak_bandwidth if session else 0.0,
         )  # fmt: skip
 
 

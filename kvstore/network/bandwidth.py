@@ -30,6 +30,8 @@ class LinkEstimate:
 
     def __init__(self) -> None:
         self.round_trip = math.inf
+        self.peak = 0.0
+        """The highest `bandwidth` so far."""
         self._delivered = 0
         self._delivered_at = 0.0
         self._rate = self._previous_rate = 0.0
@@ -67,3 +69,4 @@ class LinkEstimate:
         self._delivered, self._delivered_at = self._delivered + size, now
         if now > departure.delivered_at:
             self._rate = max(self._rate, (self._delivered - departure.delivered) / (now - departure.delivered_at))
+            self.peak = max(self.peak, self._rate)

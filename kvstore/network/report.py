@@ -25,6 +25,14 @@ class KeyGroup(Entry, frozen=True):
     unsent: float
 
 
+class Exchanges(Entry, frozen=True):
+    """Completed pushpulls: their `seconds` in flight, and the `bytes` of their larger direction."""
+
+    count: Count = 0
+    seconds: float = 0.0
+    bytes: Count = 0
+
+
 class Report(Entry, frozen=True):
     """A worker's counters. A server fills in only `staleness`: pairs of an age in updates and a number of pushes.
 
@@ -33,7 +41,8 @@ class Report(Entry, frozen=True):
     `raw_pulled_bytes` are what pushes and pulls would take uncompressed. `only_zeros`: its recent gradients were all
     zero. `logged`: by name, the mean of what the user logged since the previous report. Only the lowest live rank
     reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
-    local steps in which it was faulty.
+    local steps in which it was faulty. `peak_bandwidth`: the most bytes per second that it has pushed through a
+    launcher's gateway; 0 for other workers.
     """
 
     seconds: float = 0.0
@@ -51,6 +60,8 @@ class Report(Entry, frozen=True):
     staleness: list[tuple[Count, Count]] = []
     non_finite: dict[str, Count] = {}
     left_out: LeftOut | None = None
+    exchanges: Exchanges = Exchanges()
+    peak_bandwidth: float = 0.0
 
     @property
     def sent_bytes(self) -> int:

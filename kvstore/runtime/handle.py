@@ -32,6 +32,8 @@ class Handle:
         """Called when Ctrl-C or the like ends a wait. It must cancel the call, as the caller may reuse its arrays."""
         self.on_waited: Callable[[float], None] | None = None  # called after each `wait` with its seconds
         self.before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
+        self.idle_seconds = 0.0
+        """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
 
     def __repr__(self) -> str:
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"

@@ -13,8 +13,8 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cache, partial
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
+from kvstore.local_steps.scaled import scaled_merge
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
@@ -50,6 +51,8 @@ PACKET = 1448
 FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
 """Bytes in flight on a TCP connection after a pause, and at most with a stock Linux's buffers."""
 POWERSGD_RANK = 4
+FIRST_BATCH = 24 << 20
+"""Uncompressed bytes that a worker has pushed before the first result reaches it: about one message each way."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,7 @@ class Job:
     elements: parameters of the model, float32. step: seconds that one training step computes. bandwidth: bytes per
     second that each machine can upload, and also download unless `download` is given. latency: seconds there and back.
     loss: the probability that a packet is lost. per_machine: how many of the workers share a machine.
+    first_bandwidth: that of the machine of `gradkv launch`, each way, if it differs from the others'.
     """
 
     workers: int
@@ -69,6 +73,7 @@ class Job:
     loss: float = 0.0
     download: float | None = None
     per_machine: int = 1
+    first_bandwidth: float | None = None
 
     @property
     def machines(self) -> int:
@@ -211,11 +216,44 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
         code = f"{wrapped}, compression_params={params})"
         found.append(ours(f"servers, {name}", code, *servers(push, pull), for_horovod=push.suits_hook))
         for every in (50, 100, 500):
-            code = (
-                f"LocalSteps(model, optimizer=optimizer, sync_every={every}, delay='auto', compression_params={params})"
-            )
+            code = f"LocalSteps(model, optimizer=optimizer, sync_every='auto', compression_params={params})"
             found.append(ours(f"{every} local steps, {name}", code, *servers(push, pull, True), every=every))
     return found
+
+
+def launched_round(job: Job, push: Coding, pull: Coding) -> float:
+    """Predict the seconds of a round of local steps under `gradkv launch`, whose machine has a worker and all servers.
+
+    A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions partly overlap.
+    """
+    size, remote = 4 * job.elements, job.machines - 1
+    upload, download = job.bandwidth, job.download or job.bandwidth
+    push_rate = min(upload, (job.first_bandwidth or download) / remote)
+    pull_rate = min(download, (job.first_bandwidth or upload) / remote)
+    connections = MAX_CONNECTIONS if job.latency >= FAR else 1
+
+    def transfer(share: float, rate: float) -> float:
+        way = Way("", "", size * share, trips=1, connections=connections)
+        return way.round_seconds(replace(job, bandwidth=rate, download=None))
+
+    shorter, longer = sorted([transfer(push.share, push_rate), transfer(pull.share, pull_rate)])
+    first_batch = min(FIRST_BATCH / size, 1.0)
+    coding = push.encode + job.machines * push.decode + pull.encode + 2 * pull.decode
+    return longer + first_batch * shorter + HANDLING * size * (coding + measure_merge())
+
+
+def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
+    """Say how long such a round takes with the codec of this `name`, and whether the first machine limits it."""
+    seconds = launched_round(job, push, pull)
+    text = (
+        f"Under gradkv launch, all traffic crosses the first machine's link. A round of local steps with {name} then "
+        f"takes {seconds:.1f} s, the time of {seconds / job.step:.1f} steps."
+    )
+    enough = (job.machines - 1) * job.bandwidth
+    faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
+    if faster < 0.75 * seconds:
+        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, a round takes {faster:.1f} s."
+    return text
 
 
 def _powersgd(job: Job, seconds_per_byte: float) -> Way:
@@ -293,6 +331,17 @@ def measure_codec(text: str, workers: int) -> tuple[Coding, Coding]:
         return Coding(share, encode, decode, suits_hook, encodes_twice(codec))
 
     return coding(params), Coding() if params.pull == "none" else coding(params.pull)
+
+
+@cache
+def measure_merge() -> float:
+    """Return the seconds per byte of a model that the default outer step takes here."""
+    chunk, seconds = np.random.default_rng(0).standard_normal((256, 1024), np.float32), []
+    for _ in range(3):
+        start = time.perf_counter()
+        scaled_merge(chunk.reshape(-1), chunk.shape, 0, 2, ())
+        seconds.append(time.perf_counter() - start)
+    return min(seconds) / chunk.nbytes
 
 
 def measure_powersgd() -> float:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
+from kvstore.server.observe.shared_link import shared_link_warning
 from kvstore.server.observe.shares import Spent, holding_back, spent
 from kvstore.shared_types import Role
 from kvstore.values.magnitude import LeftOut
@@ -188,6 +189,12 @@ class History:
         there = {worker.rank for worker in self.workers if worker.state not in OUT}
         latest = {rank: report for rank, report in self._samples[-1].reports.items() if rank in there}
         return spent(self._samples[0].reports, latest, together=self.together)
+
+    def shared_link_warning(self) -> str | None:
+        if not self._samples:
+            return None
+        live = {worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in OUT}
+        return shared_link_warning(self._samples[0].reports, live)
 
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
         """Return what a worker sent and received of late."""

@@ -33,6 +33,7 @@ class Progress:
         self._named: set[int] = set()
         self._alerted: set[str] = set()
         self._left_out: dict[int, int] = {}
+        self._has_named_link = False
 
     def lines(self, history: History) -> list[str]:
         """Return what to say now. The first NaN under each logged name is announced immediately.
@@ -47,6 +48,9 @@ class Progress:
         news = [rank for rank, count in counts.items() if count != self._left_out.get(rank)]
         alerts += [f"warning: {faulty[rank].describe(rank)}" for rank in news]
         self._left_out = counts
+        if not self._has_named_link and (text := history.shared_link_warning()):
+            self._has_named_link = True
+            alerts.append(f"warning: {text}")
         return alerts + self._periodic(history)
 
     def _periodic(self, history: History) -> list[str]:

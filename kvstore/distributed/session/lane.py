@@ -196,6 +196,11 @@ class Lane:
         self._stretched = min(self._stretched * 2, MAX_STRETCH) if self._pulls.queue and self._pulls.flights else 1
 
     @property
+    def peak_bandwidth(self) -> float:
+        """The most bytes per second that pushes have reached, if they cross a launcher's gateway; else 0."""
+        return self._pushes.link.peak if self._config.gateway else 0.0
+
+    @property
     def pushing(self) -> bool:
         """Whether a push is on its way."""
         return bool(self._pushes.flights)

@@ -70,6 +70,8 @@ from kvstore.network.messages import (
     Values,
 )
 from kvstore.network.messages.rows import ROWS
+from kvstore.network.report import Exchanges
+from kvstore.network.wire import frame_bytes
 from kvstore.runtime.peer_wait import Stall
 from kvstore.runtime.state_machine import SCHEDULER, Action, server_address
 from kvstore.runtime.trace import DECODE, SEND, Timer
@@ -99,6 +101,8 @@ class Session:
         self.push_seconds = 0.0
         """For how long at least one push was on its way to a server."""
         self._pushing_since: float | None = None
+        self.exchanges = Exchanges()
+        self._exchanged_at = -math.inf
         self.progressed_at = -math.inf
         """When a transfer of this worker last made progress."""
         self.extended_at = -math.inf
@@ -171,6 +175,10 @@ class Session:
         for lane in self._lanes.values():
             lane.stretch()
         return self._pump(self._lanes.values(), now)
+
+    @property
+    def peak_bandwidth(self) -> float:
+        return max(lane.peak_bandwidth for lane in self._lanes.values())
 
     def transfer(self) -> Transfer | None:
         """Return the progress of the oldest operation that has made some."""
@@ -247,6 +255,7 @@ class Session:
                 if lasts or self._versions.get(chunk) != value.version:
                     self._progressed(pull.operation, now)
                 pull.operation.extend(now)
+                pull.operation.note_value(frame_bytes(frame), now)
                 self._versions[chunk] = value.version
                 self.covered += pull.size
                 fills.append((pull, value, frame))
@@ -256,7 +265,7 @@ class Session:
         for (pull, _, _), error in zip(fills, errors, strict=True):
             if error is not None:
                 self.fail(pull.operation, error)
-            self._part_done(pull.operation)
+            self._part_done(pull.operation, now)
 
     def _fill(self, part: Pull, value: ValueEntry, frame: Frame) -> KVStoreError | None:
         if part.operation.done:
@@ -277,19 +286,28 @@ class Session:
             self.covered += request.size
             if request.size or request.frames or answer[1]:
                 self._progressed(request.operation, now)
-            self._part_done(request.operation)
+            self._part_done(request.operation, now)
         for push in lane.acknowledge(sequence, now):
             self._progressed(push.operation, now)
+            push.operation.acknowledged_at = now
+            push.operation.pushed_bytes += push.size
             push.operation.release(push)
             if self._timer is not None:
                 with self._timer(SEND, push.entry.key, push.entry.round):
                     pass  # only records the time of the acknowledgement
-            self._part_done(push.operation)
+            self._part_done(push.operation, now)
 
-    def _part_done(self, operation: Operation) -> None:
+    def _part_done(self, operation: Operation, now: float) -> None:
         operation.part_done()
-        if operation.done:
-            self._operations.discard(operation)
+        if not operation.done:
+            return
+        self._operations.discard(operation)
+        if operation.pushed_bytes and operation.pulled_bytes and operation.error is None:
+            # Operations may overlap, and each moment counts once.
+            seconds = max(now - max(operation.started, self._exchanged_at), 0.0)
+            size, before = max(operation.pushed_bytes, operation.pulled_bytes), self.exchanges
+            self.exchanges = Exchanges(before.count + 1, before.seconds + seconds, before.bytes + size)
+            self._exchanged_at = now
 
     def _pump(self, lanes: Iterable[Lane], now: float) -> list[Action]:
         """Return what these lanes may send now, and keep `push_seconds` up to date."""

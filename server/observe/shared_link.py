@@ -1,0 +1,53 @@
+"""Notices when the link of the first machine limits a job. Pure.
+
+Under `gradkv launch` that machine has all servers, so each remote worker gets only a share of its link. The sign is
+that workers transfer far more slowly than their own links have been seen to. One slow link lengthens all
+exchanges too, but that worker then reaches its own bandwidth, and so do the others' pushes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import median
+
+from kvstore.network.report import Report
+
+PUSH_SLOWDOWN = 1.8
+EXCHANGE_SLOWDOWN = 2.5
+"""A push and its pull may follow each other, so a worker alone can take twice the time of one direction."""
+LEAST_SECONDS = 3.0
+"""Shorter exchanges are slowed as much by round trips and TCP's slow start."""
+LEAST_SHARE = 0.15
+"""Of the time. With less, a faster link would change little."""
+LEAST_EXCHANGES = 2
+
+
+def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report]) -> str | None:
+    """Return the warning if it holds between these reports of the live workers."""
+    throughputs, durations, exchange_slowdowns, push_slowdowns = [], [], [], []
+    for rank, last in now.items():
+        if not last.peak_bandwidth:  # it is on the first machine
+            continue
+        first = before.get(rank, Report())
+        exchanges = last.exchanges.count - first.exchanges.count
+        if exchanges < LEAST_EXCHANGES:
+            return None
+        seconds = last.exchanges.seconds - first.exchanges.seconds
+        size = last.exchanges.bytes - first.exchanges.bytes
+        if seconds < max(LEAST_SECONDS * exchanges, LEAST_SHARE * (last.seconds - first.seconds)):
+            return None
+        throughputs.append(size / seconds)
+        durations.append(seconds / exchanges)
+        exchange_slowdowns.append(last.peak_bandwidth * seconds / size)
+        pushed = max(last.sent_bytes - first.sent_bytes, 1)
+        push_slowdowns.append(last.peak_bandwidth * (last.push_seconds - first.push_seconds) / pushed)
+    if len(durations) < 2:
+        return None
+    if min(exchange_slowdowns) < EXCHANGE_SLOWDOWN and median(push_slowdowns) < PUSH_SLOWDOWN:
+        return None
+    return (
+        f"the first machine's link limits this job, so more machines will not pay: {len(durations)} remote workers "
+        f"share the {sum(throughputs) * 8 / 1e6:.3g} Mbit/s that it delivers, and an exchange takes "
+        f"{min(durations):.1f} s. Run `gradkv launch` on a machine with a faster link, above all for upload, or train "
+        "fewer parameters. `gradkv plan --first-bandwidth RATE` predicts the gain"
+    )

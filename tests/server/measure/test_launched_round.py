@@ -1,0 +1,19 @@
+"""What `plan` predicts for a job of `launch`, whose traffic all crosses the first machine's link."""
+
+import pytest
+
+from kvstore.server.measure import plan
+
+MBIT = 125_000
+AUTO = plan.Coding(share=2.1 / 32, encode=1e-9, decode=3e-10)
+
+
+@pytest.mark.parametrize(
+    ("machines", "first", "measured", "is_limit"),
+    [(2, None, 2.4, False), (4, None, 5.5, True), (8, None, 11.5, True), (8, 500 * MBIT, 2.2, False)],
+)
+def test_rounds_on_home_links(monkeypatch, machines, first, measured, is_limit):
+    monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
+    job = plan.Job(machines, 12.6e6, 0.5, 20 * MBIT, 0.04, 0.005, 100 * MBIT, first_bandwidth=first)
+    assert plan.launched_round(job, AUTO, AUTO) == pytest.approx(measured, rel=0.3)
+    assert ("That link is the limit" in plan.launch_verdict(job, "auto", AUTO, AUTO)) == is_limit
