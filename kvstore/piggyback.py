@@ -55,7 +55,10 @@ class Piggyback:
 
     def define(self, kv: KVStore) -> None:
         """Create or reset the key, on all ranks. A worker that joins a running job gets the current `table` instead."""
-        kv.broadcast(self.key, np.zeros_like(self.table), out=self.table)
+        kv.broadcast(self.key, self.initial_table(kv), out=self.table)
+
+    def initial_table(self, kv: KVStore) -> NDArray:
+        return np.zeros_like(self.table)
 
     def before_round(self) -> NDArray:
         """Return the array to push."""
@@ -70,6 +73,10 @@ class Piggyback:
 
     def after_reset(self) -> None:
         """The worker has discarded its steps since its last counted round, and continues from the global weights."""
+
+    def user_state(self) -> dict[str, str]:
+        """Return entries for the store's checkpoints, after `after_round`. They must be equal on all ranks."""
+        return {}
 
     def state(self, round_arrived: bool) -> Any:
         """Return what `LocalSteps.state_dict` keeps, or None. `round_arrived`: `after_round` is about to be called."""

@@ -7,7 +7,7 @@
 
 or::
 
-    local = use_local_steps(accelerator, model, optimizer, sync_every=100)
+    local = use_local_steps(accelerator, model, optimizer, sync_every="auto")
     ...                                                 # the loop, unchanged
     local.finish()
 

@@ -28,6 +28,7 @@ from kvstore.bindings.torch.parameters import refused
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
+from kvstore.local_steps.settings import Interval
 
 log = logging.getLogger("kvstore")
 
@@ -115,7 +116,7 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
 
 
 def use_local_steps(
-    accelerator: Any, model: nn.Module, optimizer: Any, sync_every: int | None = None, **settings: Any
+    accelerator: Any, model: nn.Module, optimizer: Any, sync_every: Interval | None = None, **settings: Any
 ) -> LocalStepsHandle:
     """Let replicas train independently, and synchronize their models every `sync_every` steps of `optimizer`.
 

@@ -175,6 +175,11 @@ class LocalTraining(LifeCycle):
         return False
 
     @property
+    def is_at_round(self) -> bool:
+        """Whether a round has begun in the last step."""
+        return self.local.steps + self.local.sync_every == self.local.next_round
+
+    @property
     def uneven_settings(self) -> list[str]:
         """The settings in use with which replicas take different numbers of steps."""
         return [name for name in ("balance", "round_deadline") if self._settings.get(name)]
@@ -198,6 +203,8 @@ class LocalTraining(LifeCycle):
             for name, default in (("delay", 0), ("fragments", 1)):
                 if self._settings.get(name) not in (None, default):
                     conflicts.append(f"{name} in a job that workers can join")
+            if self.sync_every == "auto" and self._settings.get("delay") is None:
+                conflicts.append("the delay of sync_every='auto' in a job that workers can join (delay=0 has none)")
         if conflicts:
             raise ConfigError(
                 f"{option} decides on each machine, and with {conflicts[0]} the machines cannot agree on a step at "

@@ -1,7 +1,7 @@
 """Gradient compression and local steps (DiLoCo) for the Trainer of Hugging Face::
 
     trainer = Trainer(model, args, train_dataset=data)
-    CompressionCallback().attach(trainer)               # or LocalStepsCallback(sync_every=100).attach(trainer)
+    CompressionCallback().attach(trainer)               # or LocalStepsCallback(sync_every="auto").attach(trainer)
 
 Start the script with `torchrun` or `accelerate launch`. The Trainer's checkpoints include the callback's state, and
 its logs include the callback's metrics.

@@ -17,6 +17,7 @@ from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
 from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.local_steps.settings import Interval
 
 log = logging.getLogger("kvstore")
 
@@ -88,7 +89,7 @@ class DeferredCollectives:
     """Changes the Trainer of several processes until the run closes. `flush` makes the collectives that it deferred."""
 
     def __init__(
-        self, run: TrainerRun, loader: Any, sync_every: int, replica: Replica, gather_within_replica: bool
+        self, run: TrainerRun, loader: Any, sync_every: Interval, replica: Replica, gather_within_replica: bool
     ) -> None:
         self._trainer, args = run.trainer, run.trainer.args
         self._tokens = 0
@@ -102,7 +103,7 @@ class DeferredCollectives:
             if not self._counts_tokens:
                 log.warning("include_num_input_tokens_seen makes all machines wait for each other in every step")
         warn_of_dispatching([loader], 'TrainingArguments(accelerator_config={"dispatch_batches": False})')
-        if args.logging_strategy == "steps" and run.trainer.state.logging_steps < sync_every:
+        if sync_every != "auto" and args.logging_strategy == "steps" and run.trainer.state.logging_steps < sync_every:
             log.warning(
                 "each log makes all machines wait for each other: raise logging_steps from %d to sync_every, %d",
                 run.trainer.state.logging_steps, sync_every,

@@ -35,6 +35,7 @@ from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.parameters import named_tensors, refused
 from kvstore.errors import ConfigError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
+from kvstore.local_steps.settings import Interval
 
 log = logging.getLogger("kvstore")
 
@@ -47,7 +48,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     compared then, so load the same model on all workers. In a single process the callback only logs a warning.
 
     Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
-    Add it with `LocalStepsCallback(sync_every=100).attach(trainer)`.
+    Add it with `LocalStepsCallback(sync_every="auto").attach(trainer)`.
 
     Args:
         sync_every, settings: as for `kvstore.bindings.torch.LocalSteps`. `every` is an alias of `sync_every`.
@@ -62,9 +63,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def __init__(
         self,
-        every: int | None = None,
+        every: Interval | None = None,
         *,
-        sync_every: int | None = None,
+        sync_every: Interval | None = None,
         share_data: bool = False,
         gather_within_replica: bool = False,
         **settings: Any,
@@ -218,7 +219,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._cycle.step()
         if self._run is not None:
             self._follow_job(self._run, args, state, control)
-            if control.should_log or state.global_step % self._cycle.sync_every == 0:
+            # Automatic rounds may be only a few steps apart, and a collective in each would make the replicas wait.
+            if control.should_log or (self._cycle.is_at_round and self._cycle.sync_every != "auto"):
                 self._flush()
             if control.should_training_stop:
                 self._finish_resumably(self._run)
@@ -302,7 +304,7 @@ def _replica_state(trainer: Any) -> list[ReplicaState]:
     return [ReplicaState([trainer.optimizer], [trainer.lr_scheduler], trainer.accelerator.scaler)]
 
 
-def _check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: int) -> None:
+def _check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync_every: Interval) -> None:
     """Refuse settings with which one replica would skip a step at which the Trainer waits for all of its processes."""
     remedy = "or make each machine a Trainer of its own: gradkv launch (or join) ... -- torchrun --standalone ..."
     if settings.get("round_deadline") is not None:
@@ -310,6 +312,9 @@ def _check_common_steps(args: Any, state: Any, settings: Mapping[str, Any], sync
         raise refused("round_deadline", settings["round_deadline"], allowed)
     if not settings.get("balance"):
         return
+    if sync_every == "auto":
+        allowed = f"a number of steps with balance=True, since one Trainer has to log and save at rounds; {remedy}"
+        raise refused("sync_every", sync_every, allowed)
     problem = f"with balance=True, replicas have only the multiples of sync_every, {sync_every}, in common"
     if args.max_steps <= 0 or args.max_steps % sync_every:
         raise ConfigError(f"{problem}: set max_steps to such a multiple, {remedy}")
@@ -327,7 +332,9 @@ def _warn_of_shared_gpus(args: Any, local: LocalSteps) -> None:
             )
 
 
-def _warn_of_evaluation(args: Any, state: Any, sync_every: int) -> None:
+def _warn_of_evaluation(args: Any, state: Any, sync_every: Interval) -> None:
+    if sync_every == "auto":  # its rounds are as short as they can be, and no interval would match them
+        return
     between_rounds = args.eval_strategy == "epoch" or (args.eval_strategy == "steps" and state.eval_steps % sync_every)
     if args.metric_for_best_model is not None and between_rounds:
         log.warning(

@@ -43,8 +43,7 @@ class _StopVote:
 
     def after_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         control = method(*args, **kwargs)
-        is_round = self._cycle.local.steps % self._cycle.sync_every == 0
-        self._is_due = is_round and not control.should_training_stop
+        self._is_due = self._cycle.is_at_round and not control.should_training_stop
         if not control.should_evaluate:
             self._vote_if_due(control)
         return control

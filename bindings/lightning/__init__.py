@@ -3,7 +3,7 @@
     from kvstore.bindings.lightning import CompressionCallback, LocalStepsCallback
 
     Trainer(devices=2, strategy="ddp", callbacks=[CompressionCallback()])
-    Trainer(devices=2, strategy="ddp", callbacks=[LocalStepsCallback(sync_every=100)])
+    Trainer(devices=2, strategy="ddp", callbacks=[LocalStepsCallback(sync_every="auto")])
 
 Both work with `lightning.pytorch` and with `pytorch_lightning`, keep their state in Lightning's checkpoints, and
 report communication metrics to the Trainer's loggers.

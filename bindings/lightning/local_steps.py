@@ -26,7 +26,7 @@ from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.outer import Merge
-from kvstore.local_steps.settings import Delay
+from kvstore.local_steps.settings import Delay, Interval
 from kvstore.validation import convert_value
 
 log = logging.getLogger("kvstore")
@@ -42,7 +42,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     all ranks the same model, before the last validation and checkpoint.
 
     Args:
-        sync_every: optimizer steps between rounds. With manual optimization, each batch counts as one step.
+        sync_every: optimizer steps between rounds, or "auto". With manual optimization, each batch counts as one step.
         share_data: divide the train loader's data among the workers that are present; see `LocalSteps.share_data`.
             `max_epochs` or `max_steps` then ends the whole job, and the schedulers follow its progress.
         replica_size: processes per replica. None: those of one machine, or one if the job has a single machine.
@@ -59,7 +59,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def __init__(
         self,
-        sync_every: int = 100,
+        sync_every: Interval = 100,
         *,
         share_data: bool = False,
         replica_size: int | None = None,
@@ -67,7 +67,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
-        delay: Delay = 0,
+        delay: Delay | None = None,
         fragments: int | None = None,
         **settings: Any,
     ) -> None:
@@ -168,7 +168,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
-            self._patches, trainer, lambda: (cycle.local.steps + 1) % cycle.sync_every == 0
+            self._patches, trainer, lambda: cycle.local.steps + 1 == cycle.local.next_round
         )
         return True
 

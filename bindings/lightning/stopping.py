@@ -49,14 +49,13 @@ class StopVote:
         self._trainer = trainer
         self._cycle = cycle
         self._local = cycle.local
-        self._sync_every = cycle.sync_every
         self._min_steps = trainer.min_steps
         patches.set(trainer.fit_loop.epoch_loop, "min_steps", trainer.min_steps)
         self._postpone()
 
     def after_step(self) -> None:
         trainer = self._trainer
-        if self._local.steps % self._sync_every == 0:
+        if self._cycle.is_at_round:
             has_epochs = trainer.current_epoch >= (trainer.min_epochs or 0)
             wants_to_stop = bool(trainer.should_stop and has_epochs and trainer.global_step >= (self._min_steps or 0))
             if self._cycle.any_replica(wants_to_stop, "stopping early"):
@@ -67,6 +66,6 @@ class StopVote:
 
     def _postpone(self) -> None:
         trainer = self._trainer
-        steps_to_round = self._sync_every - self._local.steps % self._sync_every
+        steps_to_round = self._local.next_round - self._local.steps
         next_vote = trainer.global_step + steps_to_round * batch_steps(trainer)
         trainer.fit_loop.epoch_loop.min_steps = max(next_vote, self._min_steps or 0)

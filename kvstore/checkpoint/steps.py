@@ -1,7 +1,7 @@
 """`StepCheckpoints`: how `LocalSteps` drives the periodic checkpoints of its store, as `store.checkpoints.steps`.
 
-A checkpoint holds the state of one step: that in which the round of the first fragment begins, at a multiple of
-`sync_every`. All of it is copied in that step. Only the piggybacks add to it later, when that round's result arrives.
+A checkpoint holds the state of one step: that in which the round of the first fragment begins.
+All of it is copied in that step. Only the piggybacks add to it later, when that round's result arrives.
 
     announce      before the round begins
     copy          at the end of that step

@@ -9,8 +9,8 @@ The step count is that of the fastest worker: each step of a worker of half its 
 
 from __future__ import annotations
 
-import time
-
+from kvstore.local_steps.grid import Grid
+from kvstore.local_steps.time_split import LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
 
@@ -23,33 +23,27 @@ SPEED_SCALE = 1e6
 class Balancer(Piggyback):
     """Sets one worker's steps per round. The table has each rank's steps per 1e6 seconds, or 0."""
 
-    def __init__(self, sync_every: int, rank: int, workers: int) -> None:
+    def __init__(self, rank: int, workers: int, time: TimeSplit) -> None:
         super().__init__(SPEEDS, (workers,), key=SPEEDS)
-        self._sync_every, self._rank = sync_every, rank
-        self._steps_per_round = sync_every
-        self._timed_steps = 0
-        self._timed_seconds = 0.0
-        self._step_started = time.monotonic()
+        self._rank = rank
+        self._relative_speed = 1.0
+        self._laps = LapTimer(time)
 
-    def next_step(self, steps: int) -> int:
+    def next_step(self, steps: int, grid: Grid) -> int:
         """Return the step count after one more step of this worker."""
-        every, own = self._sync_every, self._steps_per_round
-        within_round = steps % every
-        taken = -(-within_round * own // every)  # this worker's steps in this round, rounded up
-        return steps - within_round + min(taken + 1, own) * every // own
+        start, length = grid.last_start(steps), grid.length(steps)
+        own = max(round(self._relative_speed * length), 1)
+        taken = -(-(steps - start) * own // length)  # this worker's steps in this round, rounded up
+        return start + min(taken + 1, own) * length // own
 
-    def start_timer(self) -> None:
-        """Start timing the next step. Communication between `stop_timer` and this call is not counted."""
-        self._step_started = time.monotonic()
-
-    def stop_timer(self) -> None:
-        self._timed_seconds += time.monotonic() - self._step_started
-        self._timed_steps += 1
+    def restart_timer(self) -> None:
+        """Do not count the time so far, in which a worker that has now caught up was starting or stalled."""
+        self._laps.take()
 
     def before_round(self) -> NDArray:
         """Send this worker's speed, and start a new measurement."""
-        self.own[self._rank] = SPEED_SCALE * self._timed_steps / max(self._timed_seconds, 1e-6)
-        self._timed_steps, self._timed_seconds = 0, 0.0
+        lap = self._laps.take()
+        self.own[self._rank] = SPEED_SCALE * lap.own_steps / max(lap.training_seconds, 1e-6)
         return self.own
 
     def after_round(self) -> None:
@@ -57,8 +51,4 @@ class Balancer(Piggyback):
         super().after_round()
         # This worker's entry is 0 if the round has completed without it.
         speed = self.result[self._rank] or self.own[self._rank]
-        if speed:
-            relative = speed / max(self.result.max(), speed)
-            self._steps_per_round = max(round(relative * self._sync_every), 1)
-        else:
-            self._steps_per_round = self._sync_every
+        self._relative_speed = speed / max(self.result.max(), speed) if speed else 1.0

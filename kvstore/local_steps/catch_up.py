@@ -53,7 +53,7 @@ class CatchUp:
         """The servers' replies say whether the round has completed without this worker."""
         self.is_behind = self._kv.participation.is_behind(pull_targets(ended))
 
-    def enter(self, steps: int) -> Entry:
+    def enter(self, steps: int, rounds_adapt: bool) -> Entry:
         """Pull the current global weights, and drop the pending rounds. `steps` is this worker's own count."""
         kv, fragments = self._kv, self._fragments
         is_joiner = not self.has_announced
@@ -64,7 +64,7 @@ class CatchUp:
             initial_checksum = fragments.checksum()
 
         fragments.join()
-        position = kv.participation.catch_up(pull_targets(fragments))
+        position = kv.participation.catch_up(pull_targets(fragments), rounds_adapt)
         self.is_behind = False
         self.has_announced = True
         new_steps = steps

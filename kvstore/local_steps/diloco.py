@@ -5,15 +5,16 @@ Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Mo
 - Each worker w takes H steps with its inner optimizer, from the global weights x to x_w.
 - It pushes the pseudo-gradient x - x_w.
 - The servers average over the workers and take one step of the outer optimizer, `diloco`: SGD with Nesterov momentum.
-  By default they flatten the singular values of the mean first (`spectral`).
+  By default it has no momentum, and its step grows with the number of workers (`scaled`).
 - All workers continue from the new x. Their inner optimizers keep their state.
 
 A worker thus communicates once every H steps, and its traffic can be compressed to two bits per element.
 
 Two techniques from "Streaming DiLoCo" (arXiv 2501.18512) hide that communication. With a `delay`, workers keep training
 while a round is in flight. When its result x is applied, x_w becomes x + (x_w - x_s), where x_s is the value that x_w
-had when it was sent; x_w - x_s counts towards the next round. `overlap` chooses the delay for `delay="auto"`. With
-`fragments`, groups of arrays synchronize at staggered steps, which spreads the traffic evenly.
+had when it was sent; x_w - x_s counts towards the next round. With
+`fragments`, groups of arrays synchronize at staggered steps, which spreads the traffic evenly. `schedule` says at
+which steps rounds begin and end.
 
 An external update y, such as weights that the user loads between rounds (`set_weights`), is not a pseudo-gradient.
 Before its next push, rank 0 sets the servers' x to y, uncompressed, and pushes y - x_w. Other workers need not know
@@ -31,29 +32,30 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Annotated, Any
+from typing import Any
 
-from msgspec import Meta
-
+from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
+from kvstore.local_steps.advice import Advisor
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
-from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.catch_up import CatchUp
 from kvstore.local_steps.fragment import Fragment
 from kvstore.local_steps.outer import Merge, outer_optimizer
-from kvstore.local_steps.overlap import AutoDelay, BlockingHint, TimeSplit, longest_delay
-from kvstore.local_steps.ownership import check_owner, take_over
+from kvstore.local_steps.ownership import check_owner, is_owner, take_over
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.periodic import PeriodicSteps
+from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     Delay,
+    Interval,
+    Settings,
     aliased,
-    check_delay,
     check_equal_on_all_ranks,
     check_outlier_factor,
     check_store,
+    check_timing,
     deadline_seconds,
     sync_interval,
 )
@@ -62,9 +64,10 @@ from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.interrupts import held
-from kvstore.shared_types import Key
+from kvstore.shared_types import Count, Key
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, wrong_parameter
+from kvstore.values.progress import SCHEDULE
 
 log = logging.getLogger("kvstore")
 
@@ -96,14 +99,14 @@ class LocalSteps:
         self,
         kv: KVStore,
         arrays: Mapping[Any, Any],
-        every: int | None = None,
+        every: Interval | None = None,
         *,
-        sync_every: int | None = None,
+        sync_every: Interval | None = None,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
-        delay: Delay = 0,
+        delay: Delay | None = None,
         fragments: int | None = None,
         balance: bool = False,
         round_deadline: float | str | timedelta | None = None,
@@ -116,17 +119,19 @@ class LocalSteps:
             kv: a synchronous store.
             arrays: a mapping, possibly nested, from names to floating-point arrays. They are overwritten with rank 0's
                 values. Jax arrays are immutable, so continue from `start` instead.
-            sync_every: the number of steps per round, H in the paper; typically 20 to 500. None means 100.
-            outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. If neither is given,
-                the rate is 1 and the momentum rises from 0 to 0.5 over 16 rounds. If one is given, the other is
-                DiLoCo's 0.7 or 0.9. Momentum defaults to 0 if the codec uses error feedback or `sync_every` is below
-                30, with `outer_lr` below 50. Without momentum the rate defaults to 1.
-            outer_merge: 'spectral' takes the square roots of the singular values of the mean pseudo-gradient, and keeps
-                about its norm; 'mean' is the plain mean. None means 'spectral', unless `outer_lr` or `outer_momentum`
-                is given or the codec uses error feedback.
+            sync_every: the number of steps per round, H in the paper. 'auto' takes the shortest round that the link and
+                the CPU can hide, and follows them. None means 100.
+            outer_lr, outer_momentum: settings of the outer optimizer, SGD with Nesterov momentum. With the scaled merge
+                they default to 1 and 0. With the others, if one is given, the other is DiLoCo's 0.7 or 0.9; the
+                reference has the exceptions.
+            outer_merge: 'scaled' flattens the singular values of the mean pseudo-gradient and lengthens it, the more
+                workers a round has. 'spectral' takes their square roots and keeps about the norm; 'mean' is the plain
+                mean. None means 'scaled', or 'mean' if `outer_lr` or `outer_momentum` is given or the codec uses error
+                feedback.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
-                'auto' follows the measured duration of the rounds, up to a third of `sync_every`.
+                'auto' follows the measured duration of the rounds, up to a third of `sync_every`. None means 0, or
+                'auto' with `sync_every='auto'`, which allows only these two.
             fragments: the number of groups of arrays that synchronize in turn, `sync_every / fragments` steps apart.
                 None is 1, which `delay='auto'` raises to 3 if the link is too slow to hide whole rounds.
             balance: let stragglers take fewer steps per round, so that no worker waits. `steps` then counts the fastest
@@ -144,7 +149,7 @@ class LocalSteps:
         Raises:
             ConfigError: the store is asynchronous or a gossip store.
             ParameterError: a parameter is out of range, or a codec with error feedback is combined with momentum or
-                the spectral merge.
+                a merge other than the mean.
             ArrayError: an array is read-only or not floating-point.
             MismatchError: the workers' settings differ. Nothing has changed.
         """  # fmt: skip
@@ -153,76 +158,65 @@ class LocalSteps:
         every = sync_interval(sync_every, every)
         learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
         momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
-        delay = check_delay(delay, every)
-        most = min(every, len(named))
-        may_split = fragments is None and delay == "auto"
-        fragments = 1 if fragments is None else fragments
-        fragments = convert_value(fragments, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
-        outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
-        outlier_factor = check_outlier_factor(outlier_factor)
-        cpu_offload = convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps")
-        schedule = {"sync_every": every, "delay": delay, "fragments": fragments, "balance": bool(balance)}
-        if may_split:
-            schedule["fragments"] = "auto"
-        deadline = deadline_seconds(round_deadline, compression_params)
-        check_equal_on_all_ranks(
-            kv,
-            outer,
-            compression_params,
-            list(named),
-            round_deadline=deadline,
-            outlier_factor=outlier_factor,
-            **schedule,
+        self._settings = Settings(
+            timing=check_timing(every, delay, fragments, balance, len(named)),
+            outer=outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge),
+            compression_params=compression_params,
+            round_deadline=deadline_seconds(round_deadline, compression_params),
+            outlier_factor=check_outlier_factor(outlier_factor),
+            cpu_offload=convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps"),
         )
+        check_equal_on_all_ranks(kv, self._settings, list(named))
 
         self.kvstore = kv
-        self.sync_every = self.every = every
-        self.max_delay = longest_delay(delay, every)
         self.catch_ups = 0
         """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
         """The names of arrays that are no longer trained. The outer momentum does not move them."""
-        self._token = take_over(kv, outer, compression_params)
-        self._balancer: Balancer | None = None
-        if balance:
-            self._balancer = Balancer(every, kv.rank, kv.num_workers)
-            self._balancer.define(kv)
-        device = None if cpu_offload else device_weights(kv, named, compression_params, self.max_delay > 0)
-        self._fragments = Partition(kv, named, fragments, every, outlier_factor, device)
-        if self._balancer is not None:
-            self._fragments.first.piggybacks.append(self._balancer)
-        self._time = TimeSplit(time.monotonic())
-        self._hint = BlockingHint()
-        self._auto_delay: AutoDelay | None = None
-        if delay == "auto" and self.max_delay > 0:
-            self._auto_delay = AutoDelay(every, kv.rank, kv.num_workers, self._time, may_split)
-            self._fragments.attach(self._auto_delay, is_resumed=False)
         self.times_left_out = 0
         """How often this worker was faulty and continued from the global weights. When it rises, reset the state of the
         inner optimizer."""
         self.recovery = "Reset its inner optimizer's state, which may be corrupt too, when `times_left_out` rises"
         """The end of the warning about that. A binding that repairs the state says so here."""
+        self._attached: list[Piggyback] = []
+        self.start = self._begin(arrays)
+        """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
+        if every == "auto":
+            kv.checkpoints.after_load(self._after_store_load)
+
+    def _begin(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Set up a run, and return the weights that it starts from."""
+        kv, settings, named = self.kvstore, self._settings, flatten(arrays)
+        self._token = take_over(kv, settings.outer, settings.compression_params)
+        self.schedule = schedule = Schedule(settings.timing, kv.rank, kv.num_workers, time.monotonic())
+        self.advisor = Advisor(schedule)
+        device = None
+        with self._blocking():
+            if not settings.cpu_offload:
+                device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
+            self._fragments = Partition(kv, named, schedule, settings.outlier_factor, device)
+            if schedule.balancer is not None:  # it ignores a checkpoint's speeds, which may be other machines'
+                schedule.balancer.define(kv)
+                self._fragments.first.piggybacks.append(schedule.balancer)
+            if schedule.auto is not None:
+                self._fragments.attach(schedule.auto, is_resumed=False)
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
-        self._catch_up = CatchUp(kv, self._fragments, deadline)
-        self.steps = 0
-        """The step count. A replacement worker and a resumed job do not begin at 0, so train
-        `while local.steps < total`."""
+        self._catch_up = CatchUp(kv, self._fragments, settings.round_deadline)
         job_step = kv.participation.job_step
         if self._catch_up.is_behind and job_step is not None:
             self.steps = job_step
         elif kv.joined_at:
-            self.steps = steps_after(kv, kv.joined_at, every)
-        self._periodic = PeriodicSteps(kv, self._fragments, every, self.max_delay)
+            self.steps = steps_after(kv, kv.joined_at, schedule.length)
+        self._periodic = PeriodicSteps(kv, self._fragments, schedule)
         self._follow_fragments()
-        has_fragments = fragments > 1 or may_split  # the resumed job may have had them
+        has_fragments = schedule.fragments > 1 or settings.timing.may_split  # the resumed job may have had them
         if kv.checkpoints.resuming and self.steps and has_fragments:
             self._synced = False  # also on a worker that has no unsent progress, since others may
             for fragment in self._fragments:
                 fragment.local_steps = self.steps - fragment.last_start(self.steps)
-        self.start = write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
-        """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
+        return write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Call it after each step of the inner optimizer. Every `sync_every` calls, it synchronizes the workers.
@@ -252,68 +246,73 @@ class LocalSteps:
         self._periodic.before_step()
         if not self._catch_up.has_announced:
             self._catch_up.announce([], self.steps)
-        steps, starting, ending = self._schedule()
+        starting, ending = self._fragments.due()
 
         # Most steps only count. They do not read the arrays, which would take time for each of them.
         weights: dict[Key, Any] = {}
         if starting or ending or self.steps == 0 or self._phase is _Phase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
-        self._count_step(steps, weights)
-        self._synced = bool(starting) and self._rounds_synchronize_all
-
-        if self._balancer is not None:
-            self._balancer.stop_timer()
-        if starting or ending:
-            self._time.block(time.monotonic())
-        first = self._fragments.first
+        self._count_step(weights)
+        self._synced = bool(starting) and self.schedule.rounds_synchronize_all
         try:
-            with self._synchronizing():
-                if starting:
-                    try:
-                        self._periodic.complete()
-                        if first in starting:
-                            self._periodic.announce(steps)
-                    finally:  # also after Ctrl-C, since all ranks must begin the same rounds
-                        # With `balance`, this step may have passed the count at which their rounds begin.
-                        self._catch_up.announce(starting, max(fragment.last_start(steps) for fragment in starting))
-                        for fragment in starting:
-                            fragment.start_round(weights, steps, self.frozen, borrow=self.max_delay == 0)
-                        if first in starting:
-                            record_round(self.kvstore, steps)
-                arrays = self._end_rounds(ending, arrays, weights)
-            if first in starting and self._periodic.checkpoints.enabled and not self._catch_up.is_behind:
-                self._periodic.copy(steps, self._validate(arrays))
-            if not self._catch_up.is_behind:
-                self._periodic.after_step()
-            return self._catch_up_if_behind(arrays)
-        finally:
-            if self._balancer is not None:
-                self._balancer.start_timer()
             if starting or ending:
-                self._time.unblock(time.monotonic())
-            if first in ending:
-                self._advise()
+                with self._blocking():
+                    arrays = self._exchange(starting, ending, arrays, weights)
+        finally:
             self._follow_fragments()
+        if self._fragments.first in ending:
+            self._tell(self.advisor.after_round(len(self.kvstore.workers)))
+        return arrays
+
+    def _exchange(
+        self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any], weights: Mapping[Key, Any]
+    ) -> Mapping[Any, Any]:
+        with self._synchronizing():
+            if starting:
+                self._start_rounds(starting, weights)
+            arrays = self._end_rounds(ending, arrays, weights)
+        if self._catch_up.is_behind:
+            return self._catch_up_if_behind(arrays)
+        if self._fragments.first in starting and self._periodic.checkpoints.enabled:
+            self._periodic.copy(self.steps, self._validate(arrays))
+        self._periodic.after_step()
+        return arrays
+
+    def _start_rounds(self, starting: list[Fragment], weights: Mapping[Key, Any]) -> None:
+        steps, has_first = self.steps, self._fragments.first in starting
+        try:
+            with self._waiting():
+                self._periodic.complete()
+            if has_first:
+                self._periodic.announce(steps)
+        finally:  # also after Ctrl-C, since all ranks must begin the same rounds
+            # With `balance`, this step may have passed the count at which their rounds begin.
+            self._catch_up.announce(starting, max(fragment.last_start(steps) for fragment in starting))
+            for fragment in starting:
+                fragment.start_round(weights, steps, self.frozen, borrow=self.max_delay == 0)
+            if has_first:
+                record_round(self.kvstore, steps)
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
 
         It does nothing if they already have the same weights. Training may continue, with rounds at the usual steps.
-        With `balance`, `steps` first advances to a multiple of `sync_every`. Result and errors are as in `step`.
+        With `balance`, `steps` first advances to the next round. Result and errors are as in `step`.
         """
         check_owner(self.kvstore, self._token)
-        arrays = self._finish(arrays)
+        workers = len(self.kvstore.workers)  # the others may leave after the last round
+        with self._blocking():
+            arrays = self._finish(arrays)
         self._periodic.after_finish()
         self._follow_fragments()
+        self._tell(self.advisor.too_few_rounds(self.advisor.last_step or self.steps, workers))
         return arrays
 
     def _finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         weights = self._validate(arrays)
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
-        last_step = self.steps
-        if self._balancer is not None:  # other ranks may be a round ahead
-            last_step += -self.steps % self.sync_every
+        last_step = self.schedule.common_step()
         arrays = self._catch_up_if_behind(arrays)
         while self.steps < last_step:
             arrays = self.step(arrays)
@@ -340,16 +339,52 @@ class LocalSteps:
             arrays = self._end_rounds(fragments, arrays, weights)
             return self._catch_up_if_behind(arrays)
 
+    def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
+        """Begin a new run at this step count, from rank 0's arrays and a new outer optimizer. Every rank must call it.
+
+        The result is as in `step`, and the errors are as in the constructor.
+        """
+        steps = convert_value(steps, Count, "steps", "LocalSteps.restart")
+        check_equal_on_all_ranks(self.kvstore, self._settings, list(flatten(arrays)))
+        self._fragments.join()
+        del self._fragments, self._periodic, self._catch_up  # frees their copies of the model first
+        self.start = self._begin(arrays)
+        for piggyback in self._attached:
+            self._fragments.attach(piggyback, is_resumed=self.steps > 0)
+        self.steps = steps
+        self._follow_fragments()
+        record_round(self.kvstore, steps)
+        return self.start
+
+    @property
+    def steps(self) -> int:
+        """The step count. A joiner and a resumed job do not begin at 0, so train `while local.steps < total`."""
+        return self.schedule.steps
+
+    @steps.setter
+    def steps(self, steps: int) -> None:
+        self.schedule.move_to(steps)
+
+    @property
+    def sync_every(self) -> int:
+        """The steps of the current round. With 'auto' it changes, on all ranks in the same step."""
+        return self.schedule.length
+
+    every = sync_every
+
+    @property
+    def max_delay(self) -> int:
+        """The most that `delay` can be in the current round."""
+        return self.schedule.max_delay
+
     @property
     def delay(self) -> int:
         """The steps from the start of a round to its result. With 'auto' it changes, on all ranks in the same step."""
-        if self._auto_delay is not None:
-            return self._auto_delay.steps
-        return self.max_delay
+        return self.schedule.delay_at(self.steps)
 
     @delay.setter
     def delay(self, steps: int) -> None:
-        self.max_delay, self._auto_delay = steps, None
+        self.schedule.set_delay(steps)
 
     @property
     def round_deadline(self) -> float | None:
@@ -363,13 +398,13 @@ class LocalSteps:
     @property
     def syncs_next(self) -> bool:
         """Whether the next call of `step` sends weights or writes them."""
-        _, starting, ending = self._schedule()
+        starting, ending = self._fragments.due()
         return bool(starting or ending) or self._catch_up.is_behind
 
     @property
     def writes_next(self) -> bool:
         """Whether the next call of `step` may write the weights. One that only begins a delayed round does not."""
-        _, _, ending = self._schedule()
+        _, ending = self._fragments.due()
         return bool(ending) or self._catch_up.is_behind
 
     def attach(self, rider: Piggyback) -> None:
@@ -378,6 +413,7 @@ class LocalSteps:
         if self._catch_up.has_announced or any(rider.name == other.name for other in attached):
             raise ConfigError(f"LocalSteps takes one {rider.name}, which must be created before the first step")
         self._fragments.attach(rider, is_resumed=self.steps > 0)
+        self._attached.append(rider)
 
     def set_weights(self, arrays: Mapping[Any, Any]) -> None:
         """Continue from weights that were loaded or reinitialized. Call it before the next update modifies them.
@@ -443,52 +479,52 @@ class LocalSteps:
         self._fragments.load_state(state, store_matches)
         self._follow_fragments()
 
-    @property
-    def _rounds_synchronize_all(self) -> bool:
-        """Whether all workers have the same weights after the step in which a round begins."""
-        return self.max_delay == 0 and len(self._fragments) == 1
+    def _after_store_load(self, checkpoint: Checkpoint) -> None:
+        """Continue with the checkpoint's round length. Unlike `load_state_dict`, the store's `load` is a collective."""
+        if is_owner(self.kvstore, self._token) and self.schedule.auto is not None:
+            self._fragments.join()
+            if SCHEDULE not in checkpoint.extra[USER_STATE]:  # a load keeps the entries that the checkpoint lacks
+                self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
+            self.schedule.auto.define(self.kvstore)
+            self.schedule.auto.after_round()
 
-    def _schedule(self) -> tuple[int, list[Fragment], list[Fragment]]:
-        """Return the count after the next step, the fragments whose round begins in it, and those whose round ends."""
-        steps = self._next_step(self.steps)
-        starting, ending = self._fragments.due(self.steps, steps, self._next_step(steps), self.delay)
-        return steps, starting, ending
-
-    def _next_step(self, steps: int) -> int:
-        return steps + 1 if self._balancer is None else self._balancer.next_step(steps)
-
-    def _count_step(self, steps: int, weights: Mapping[Key, Any]) -> None:
+    def _count_step(self, weights: Mapping[Key, Any]) -> None:
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
         for fragment in self._fragments:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
             fragment.local_steps += 1
-        self._time.steps += steps - self.steps
-        self.steps = steps
-        if self._auto_delay is not None:
-            self._auto_delay.job_step = steps
+        self.schedule.count_step()
         self._phase = _Phase.TRAINING
 
     def _follow_fragments(self) -> None:
-        """Prepare the fragments that `delay="auto"` has chosen for the next step."""
-        if self._auto_delay is None or not self._auto_delay.may_split:
-            return
-        count = self._auto_delay.fragments_at(self._next_step(self.steps))
-        if count != len(self._fragments):
+        """Prepare the fragments that the schedule has chosen for the next step."""
+        if self.schedule.update_fragments():
+            count = self.schedule.fragments
             log.info("from step %d on, delay='auto' synchronizes %d fragments in turn", self.steps + 1, count)
             self._fragments.regroup(count)
-            self._auto_delay.forget_rounds()
 
-    def _advise(self) -> None:
-        """Say once in the job how rounds could block less."""
-        advice = None
-        if self._auto_delay is not None:
-            advice = self._auto_delay.take_warning()
-        elif self.max_delay == 0 and self.sync_every > 1:
-            advice = self._hint.after_round(self._time)
+    def _tell(self, advice: str | None) -> None:
+        """One worker speaks for the job."""
         if advice and self.kvstore.num_workers > 1 and self.kvstore.rank == self.kvstore.workers[0]:
             log.warning("%s", advice)
+
+    @contextmanager
+    def _blocking(self) -> Iterator[None]:
+        self.schedule.time.block(time.monotonic())
+        try:
+            yield
+        finally:
+            self.schedule.time.unblock(time.monotonic())
+
+    @contextmanager
+    def _waiting(self) -> Iterator[None]:
+        began = time.monotonic()
+        try:
+            yield
+        finally:
+            self.schedule.time.note_wait(time.monotonic() - began)
 
     @contextmanager
     def _synchronizing(self) -> Iterator[None]:
@@ -508,8 +544,9 @@ class LocalSteps:
         if not fragments:
             return arrays
         try:
-            for fragment in fragments:
-                fragment.wait()
+            with self._waiting():
+                for fragment in fragments:
+                    fragment.wait()
         except KVStoreError as error:
             if is_aborted(error):
                 self._synced = False
@@ -522,8 +559,8 @@ class LocalSteps:
             results = (pair for fragment in fragments for pair in fragment.result(weights))
             arrays = write(arrays, results)
         for fragment in fragments:
-            if self._auto_delay is not None and fragment.pending is not None:
-                self._auto_delay.note_round(fragment.pending.stopwatch.seconds)
+            if fragment.pending is not None:
+                self.schedule.note_round(fragment.pending.stopwatch.flight())
             fragment.end_round()
         self._catch_up.after_round(fragments)
         return arrays
@@ -549,16 +586,15 @@ class LocalSteps:
         """Catch up, and return the global weights; None if a joiner's first step is still valid."""
         self._validate(arrays)
         self._periodic.checkpoints.discard()
-        with held():
-            entry = self._catch_up.enter(self.steps)
+        with held(), self._blocking(), self._waiting():
+            entry = self._catch_up.enter(self.steps, self.schedule.length_adapts)
             self.catch_ups += 1
             self.steps = entry.steps
             self._phase = _Phase.TRAINING
             self._follow_fragments()
-            at_round = self.steps % self.sync_every == 0
-            self._synced = entry.is_final or (at_round and self._rounds_synchronize_all)
-            if self._balancer is not None:
-                self._balancer.start_timer()
+            self._synced = entry.is_final or (self.schedule.is_at_round and self.schedule.rounds_synchronize_all)
+            if self.schedule.balancer is not None:
+                self.schedule.balancer.restart_timer()
             if entry.keeps_step:
                 return None
             return write(arrays, self._fragments.reset())

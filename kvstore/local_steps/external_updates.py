@@ -26,20 +26,20 @@ MAX_GROWTH = 20
 class UpdateDetector:
     """Warns once if the norms of a fragment's pseudo-gradients suggest an external update that was not reported."""
 
-    def __init__(self, sync_every: int) -> None:
+    def __init__(self) -> None:
         self.first_step_norm = 0.0
         """The norm of the first step's update."""
-        self._sync_every = sync_every
+        self._longest_round = 1
         self._largest_norm = 0.0
         self._rounds = 0
         self._warned = False
 
-    def observe(self, norm: float, steps: int) -> None:
-        """Check the norm of a pseudo-gradient that is sent at step count `steps`."""
+    def observe(self, norm: float, steps: int, length: int) -> None:
+        """Check the norm of a pseudo-gradient that is sent at step count `steps`, after a round of this length."""
         if self._largest_norm:
-            suspect = norm > MAX_GROWTH * self._largest_norm
+            suspect = norm > MAX_GROWTH * self._largest_norm * max(length / self._longest_round, 1)
         else:
-            long_first_round = not self._rounds and min(steps, self._sync_every) >= MIN_STEPS
+            long_first_round = not self._rounds and min(steps, length) >= MIN_STEPS
             suspect = long_first_round and self.first_step_norm > 0.9 * norm
         if suspect and not self._warned:
             self._warned = True
@@ -49,8 +49,9 @@ class UpdateDetector:
                 "afterwards", steps,
             )  # fmt: skip
         self._rounds += 1
-        if steps >= self._sync_every and np.isfinite(norm):
+        if steps >= length and np.isfinite(norm):
             self._largest_norm = max(self._largest_norm, norm)
+            self._longest_round = max(self._longest_round, length)
 
 
 def override_tolerances(

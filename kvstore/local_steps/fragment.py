@@ -24,6 +24,7 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
 from kvstore.local_steps.round import Round
+from kvstore.local_steps.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
@@ -38,20 +39,20 @@ if TYPE_CHECKING:
 
 
 class Fragment:
-    """Its rounds begin at `offset` plus multiples of `sync_every`. They also carry its `piggybacks`."""
+    """The fragment with this `index` in the schedule. Its rounds also carry its `piggybacks`."""
 
     def __init__(
         self,
         kv: KVStore,
         global_weights: dict[Key, NDArray],
-        offset: int,
-        sync_every: int,
+        index: int,
+        schedule: Schedule,
         outlier_factor: float | None,
         device: DeviceWeights | None,
     ) -> None:
         self.global_weights = global_weights
         """Only pulls may write these arrays: they may be the store's own copy."""
-        self.offset = offset
+        self.index = index
         self.piggybacks: list[Piggyback] = []
         self.local_steps = 0
         """The steps of this worker that its next pseudo-gradient contains. The caller counts them."""
@@ -59,10 +60,10 @@ class Fragment:
         self.external_updates: dict[Key, NDArray] = {}
         """Values from `set_weights`, which the next round sends."""
         self._kv = kv
-        self._sync_every = sync_every
+        self._schedule = schedule
         self._outlier_factor = outlier_factor
         self._device = device
-        self._detector = UpdateDetector(sync_every)
+        self._detector = UpdateDetector()
         self._idle: set[Key] = set()
         """Frozen keys that had no progress in the last round. Their outer momentum is already cleared."""
         self._spare: dict[Key, NDArray] = {}
@@ -70,7 +71,7 @@ class Fragment:
 
     def last_start(self, steps: int) -> int:
         """Return the last step count, up to `steps`, at which a round of this fragment is due."""
-        return steps - (steps - self.offset) % self._sync_every
+        return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
         origins = {key: host_view(self._origin(key), key) for key in self.global_weights}
@@ -92,7 +93,7 @@ class Fragment:
             round.take_snapshot(self._spare)
         gradients = self._pseudo_gradients(round, on_device)
         norms = {key: gradient.norm for key, gradient in gradients.items()}
-        self._detector.observe(math.hypot(*norms.values()), steps)
+        self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
 
         round.contribution = self._contribution(round.sent, norms)
         for gradient in gradients.values():
@@ -154,6 +155,7 @@ class Fragment:
         before = dict(checkpoints.user_state)
         for piggyback in self.piggybacks:
             piggyback.after_round()
+            checkpoints.user_state.update(piggyback.user_state())
         # What the piggybacks record now describes the step at which the round began.
         checkpoints.steps.amend({name: new for name, new in checkpoints.user_state.items() if before.get(name) != new})
 

@@ -1,4 +1,4 @@
-"""How many steps overlap with a round under `delay="auto"`, and what to tell a user whose rounds block. Pure.
+"""How many steps overlap with a round under `delay="auto"`, with a fixed `sync_every`. Pure.
 
 Each worker measures its rounds in steps, and sends that with the next round. The delay is a function of the resulting
 table alone. So all workers change it in the same step, and one that joins gets it with the global weights.
@@ -13,6 +13,7 @@ import math
 from collections import deque
 
 from kvstore.local_steps.settings import Delay
+from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
 
@@ -22,9 +23,6 @@ MARGIN = 1.5
 """Rounds vary with packet loss, and waiting for one costs more than a few steps of staleness."""
 LEAST_SECONDS_TO_SPLIT = 2.0
 """Each fragment pays for round trips and TCP's slow start again, which a shorter delay than this would not hide."""
-HINT_SHARE = 0.1
-HINT_AFTER_SECONDS = 30.0
-"""Shorter jobs have little to gain."""
 
 _LONGER, _SHORTER, _SPLIT_AT = range(3)
 """The columns of the table: a worker's last two rounds, in steps, and the step at which it wants to split, or 0."""
@@ -35,24 +33,6 @@ def longest_delay(delay: Delay, sync_every: int) -> int:
     if delay == "auto":
         return round(sync_every / STALENESS_DIVISOR)
     return delay
-
-
-class TimeSplit:
-    """Divides a worker's time into training and being blocked by rounds. The caller counts `steps`."""
-
-    def __init__(self, now: float) -> None:
-        self.training_seconds = 0.0
-        self.blocked_seconds = 0.0
-        self.steps = 0
-        self._since = now
-
-    def block(self, now: float) -> None:
-        self.training_seconds += now - self._since
-        self._since = now
-
-    def unblock(self, now: float) -> None:
-        self.blocked_seconds += now - self._since
-        self._since = now
 
 
 class AutoDelay(Piggyback):
@@ -69,21 +49,18 @@ class AutoDelay(Piggyback):
         self._split_at = 0
         self._sync_every = sync_every
         self._rank = rank
-        self._time = time
-        self._reported_seconds = time.training_seconds
-        self._reported_steps = time.steps
+        self._laps = LapTimer(time)
         self._round_seconds = 0.0
         self._recent: deque[float] = deque(maxlen=2)
         self._has_warned = False
 
-    def note_round(self, seconds: float | None) -> None:
-        """Note how long a round of any fragment was in flight, if that is known."""
-        self._round_seconds = max(self._round_seconds, seconds or 0.0)
+    def note_round(self, flight: Flight) -> None:
+        """Note how long a round of any fragment was in flight."""
+        self._round_seconds = max(self._round_seconds, flight.seconds)
 
     def before_round(self) -> NDArray:
-        seconds = self._time.training_seconds - self._reported_seconds
-        steps = self._time.steps - self._reported_steps
-        self._reported_seconds, self._reported_steps = self._time.training_seconds, self._time.steps
+        lap = self._laps.take()
+        seconds, steps = lap.training_seconds, lap.steps
         row = self.own[self._rank]
         row[_SPLIT_AT] = self._split_at  # repeated for workers that join
         if self._round_seconds and steps > 0 and seconds > 0:
@@ -127,30 +104,4 @@ class AutoDelay(Piggyback):
             f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {self._longest} of "
             f"them with training, a third of sync_every={self._sync_every}. Training waits for the rest: "
             f"sync_every={enough} or more would hide the rounds"
-        )
-
-
-class BlockingHint:
-    """Recommends `delay="auto"`, once, to a job without a delay."""
-
-    def __init__(self) -> None:
-        self._after_first_round: tuple[float, float] | None = None
-        self._rounds = 0
-        self._is_given = False
-
-    def after_round(self, time: TimeSplit) -> str | None:
-        """Return the hint if it is due."""
-        if self._after_first_round is None:  # that round also waits for workers that started later
-            self._after_first_round = time.training_seconds, time.blocked_seconds
-            return None
-        self._rounds += 1
-        training = time.training_seconds - self._after_first_round[0]
-        blocked = time.blocked_seconds - self._after_first_round[1]
-        total = training + blocked
-        if self._is_given or self._rounds < 2 or total < HINT_AFTER_SECONDS or blocked <= HINT_SHARE * total:
-            return None
-        self._is_given = True
-        return (
-            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: delay='auto' overlaps them "
-            "with training. If they wait for a slower worker, use balance=True"
         )

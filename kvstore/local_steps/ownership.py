@@ -29,9 +29,13 @@ def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str
     return token
 
 
+def is_owner(kv: KVStore, token: object) -> bool:
+    return _OWNERS[kv] is token
+
+
 def check_owner(kv: KVStore, token: object) -> None:
     """Raise ConfigError if a newer `LocalSteps` has taken over the store."""
-    if _OWNERS[kv] is not token:
+    if not is_owner(kv, token):
         raise ConfigError(
             f"a newer LocalSteps has taken over this {kv.type!r} store, which supports only one at a time: create one "
             "for the arrays of all models, LocalSteps(kv, {'first': ..., 'second': ...})"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.errors import is_aborted
 from kvstore.local_steps.arrays import broadcast, checksum
 from kvstore.local_steps.fragment import Fragment
+from kvstore.local_steps.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
@@ -20,26 +21,26 @@ if TYPE_CHECKING:
 
 
 class Partition:
-    """Assigns the arrays round-robin to `count` fragments, whose rounds are evenly staggered.
+    """Assigns the arrays round-robin to the schedule's fragments, whose rounds are evenly staggered.
 
     Attributes:
-        first: the fragment whose rounds begin at the multiples of `sync_every`. It carries the piggybacks.
+        first: fragment 0, which carries the piggybacks.
     """
 
     def __init__(
         self,
         kv: KVStore,
         arrays: Mapping[Key, Any],
-        count: int,
-        sync_every: int,
+        schedule: Schedule,
         outlier_factor: float | None,
         device: DeviceWeights | None,
     ) -> None:
         """All ranks call it, and get rank 0's values as their global weights."""
         self._kv = kv
         items = list(broadcast(kv, arrays).items())
-        self._sync_every, self._outlier_factor, self._device = sync_every, outlier_factor, device
-        self._fragments = [self._new_fragment(dict(items[index::count]), index, count) for index in range(count)]
+        self._schedule, self._outlier_factor, self._device = schedule, outlier_factor, device
+        count = schedule.fragments
+        self._fragments = [self._new_fragment(dict(items[index::count]), index) for index in range(count)]
         self._assigns_by_name = False
         self.first = self._fragments[0]
         self._piggyback_states: Mapping[str, Any] = {}
@@ -68,34 +69,25 @@ class Partition:
             groups[_index_of(key, count)][key] = array
         self.first.retain(groups[0])
         self.first.global_weights.update(groups[0])
-        self._fragments[1:] = [self._new_fragment(groups[index], index, count) for index in range(1, count)]
+        self._fragments[1:] = [self._new_fragment(groups[index], index) for index in range(1, count)]
         for fragment in self:
             fragment.load_state(sent, external_updates)
             fragment.local_steps = self.first.local_steps
         self._assigns_by_name = True
 
-    def _new_fragment(self, global_weights: dict[Key, NDArray], index: int, count: int) -> Fragment:
-        offset = index * self._sync_every // count
-        return Fragment(self._kv, global_weights, offset, self._sync_every, self._outlier_factor, self._device)
+    def _new_fragment(self, global_weights: dict[Key, NDArray], index: int) -> Fragment:
+        return Fragment(self._kv, global_weights, index, self._schedule, self._outlier_factor, self._device)
 
-    def due(self, steps: int, next_steps: int, after_next: int, delay: int) -> tuple[list[Fragment], list[Fragment]]:
-        """Return the fragments whose round begins in the step from `steps` to `next_steps`, and those whose round ends.
-
-        `after_next` is the count one more step later.
-        """
+    def due(self) -> tuple[list[Fragment], list[Fragment]]:
+        """Return the fragments whose round begins in the next step, and those whose round ends in it."""
         starting, ending = [], []
         for fragment in self:
             if not fragment.global_weights and not fragment.piggybacks:
                 continue  # it has no arrays
-            # With `balance`, a step may pass the count at which a round begins.
-            start = fragment.last_start(next_steps)
-            starts = start > steps
+            starts, ends = self._schedule.due(fragment.index, fragment.pending is not None)
             if starts:
                 starting.append(fragment)
-            has_round = starts or fragment.pending is not None
-            # With `balance`, a slow worker may have no step between the end of the delay and the next round.
-            is_last_chance = fragment.last_start(after_next) > start
-            if has_round and (next_steps >= start + delay or is_last_chance):
+            if ends:
                 ending.append(fragment)
         return starting, ending
 

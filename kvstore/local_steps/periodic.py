@@ -14,6 +14,7 @@ import numpy as np
 from kvstore.checkpoint.registry import UNSENT_PROGRESS
 from kvstore.local_steps.fragment import pull_targets
 from kvstore.local_steps.partition import Partition
+from kvstore.local_steps.schedule import Schedule
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import host_view
@@ -23,12 +24,10 @@ from kvstore.values.dtypes import NDArray
 class PeriodicSteps:
     """Turns the events of one worker's rounds into the calls of `store.checkpoints.steps`."""
 
-    def __init__(self, kv: KVStore, fragments: Partition, sync_every: int, delay: int) -> None:
-        self._kv, self._fragments, self._sync_every = kv, fragments, sync_every
+    def __init__(self, kv: KVStore, fragments: Partition, schedule: Schedule) -> None:
+        self._kv, self._fragments, self._schedule = kv, fragments, schedule
         self.checkpoints = kv.checkpoints.steps
         self.checkpoints.take_over()
-        # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
-        self._rounds_ahead = 1 if delay else 0
         self._has_copy = self._has_finished = False
         """They spare most steps a call of the store."""
 
@@ -74,8 +73,11 @@ class PeriodicSteps:
         """Call it before the first fragment's round of this step begins."""
         if self.checkpoints.enabled:
             keys = pull_targets([self._fragments.first]) or self._fragments.global_weights()
-            step = self._fragments.first.last_start(steps) + self._rounds_ahead * self._sync_every
-            self.checkpoints.announce(keys, step, self._rounds_ahead)
+            # An announcement arrives with a round's result. With a delay, that is too late for the step of that round.
+            if self._schedule.max_delay:
+                self.checkpoints.announce(keys, self._schedule.grid.next_start(steps), rounds_ahead=1)
+            else:
+                self.checkpoints.announce(keys, self._schedule.grid.last_start(steps), rounds_ahead=0)
 
     def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
         """Call it at the end of the step in which the first fragment's round began."""

@@ -10,6 +10,7 @@ import numpy as np
 
 from kvstore.compression.copies import copy_past_caches
 from kvstore.errors import KVStoreError
+from kvstore.local_steps.time_split import Flight
 from kvstore.runtime.handle import Handle
 from kvstore.shared_types import Key
 from kvstore.values.contribution import Contribution
@@ -23,12 +24,14 @@ class Stopwatch:
     def __init__(self) -> None:
         self._started: float | None = None
         self._stopped: float | None = None
+        self._idle_seconds = 0.0
 
     def start(self, handle: Handle) -> None:
         self._started = time.monotonic()
         handle.add_done_callback(self._stop)
 
-    def _stop(self, _: Handle) -> None:
+    def _stop(self, handle: Handle) -> None:
+        self._idle_seconds = handle.idle_seconds
         self._stopped = time.monotonic()
 
     @property
@@ -37,6 +40,9 @@ class Stopwatch:
         if self._started is None:
             return None
         return (self._stopped or time.monotonic()) - self._started
+
+    def flight(self) -> Flight:
+        return Flight(self.seconds or 0.0, self._idle_seconds)
 
 
 @dataclass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import Meta
@@ -22,6 +23,39 @@ OUTLIER_FACTOR = 30.0
 """Healthy workers' norms differ far less; `scripts/tools/pseudo_gradient_norms.py` measures them."""
 
 Delay: TypeAlias = int | Literal["auto"]
+Interval: TypeAlias = int | Literal["auto"]
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The settings of a `Schedule`. `may_split`: it chooses the number of fragments."""
+
+    sync_every: Interval
+    delay: Delay = 0
+    fragments: int = 1
+    may_split: bool = False
+    balance: bool = False
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The validated arguments of `LocalSteps`."""
+
+    timing: Timing
+    outer: OptimizerSpec
+    compression_params: Mapping[str, Any] | str | None
+    round_deadline: float | None
+    outlier_factor: float | None
+    cpu_offload: bool
+
+
+def check_timing(sync_every: Interval, delay: object, fragments: object, balance: object, arrays: int) -> Timing:
+    """Return these arguments for a model of so many `arrays`. Raises ParameterError."""
+    checked_delay = check_delay(delay, sync_every)
+    most = arrays if sync_every == "auto" else min(sync_every, arrays)
+    given = 1 if fragments is None else fragments
+    count = convert_value(given, Annotated[int, Meta(ge=1, le=most)], "fragments", "LocalSteps")
+    return Timing(sync_every, checked_delay, count, fragments is None and checked_delay == "auto", bool(balance))
 
 
 def check_store(kv: object) -> None:
@@ -41,15 +75,32 @@ def check_outlier_factor(value: object) -> float | None:
     return factor
 
 
-def sync_interval(sync_every: int | None, every: int | None) -> int:
+def _is_auto(value: object) -> bool:
+    return isinstance(value, str) and value.strip().lower() == "auto"
+
+
+def sync_interval(sync_every: object, every: object) -> Interval:
     """Return the number of steps between rounds, given by either name. Raises ParameterError."""
-    return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
-
-
-def check_delay(delay: object, sync_every: int) -> Delay:
-    """Return the argument of this name. Raises ParameterError."""
-    if isinstance(delay, str) and delay.strip().lower() == "auto":
+    given = aliased(Any, sync_every=sync_every, every=every)
+    if _is_auto(given):
         return "auto"
+    try:
+        return aliased(Annotated[int, Meta(ge=1)], sync_every=sync_every, every=every) or 100
+    except ParameterError:
+        name = "every" if sync_every is None else "sync_every"
+        raise wrong_parameter("LocalSteps", name, given, "an integer >= 1, or 'auto'") from None
+
+
+def check_delay(delay: object, sync_every: Interval) -> Delay:
+    """Return the argument of this name. Raises ParameterError."""
+    if delay is None:
+        return "auto" if sync_every == "auto" else 0
+    if _is_auto(delay):
+        return "auto"
+    if sync_every == "auto":
+        if delay not in (0, "0"):
+            raise wrong_parameter("LocalSteps", "delay", delay, "'auto' or 0 with sync_every='auto'")
+        return 0
     try:
         steps: int = convert_value(delay, Annotated[int, Meta(ge=0, lt=sync_every)], "delay", "LocalSteps")
     except ParameterError:
@@ -80,22 +131,22 @@ def aliased(annotation: Any, **values: object) -> Any:
     return convert_value(values[given[0]], annotation, given[0], "LocalSteps") if given else None
 
 
-def check_equal_on_all_ranks(
-    kv: KVStore,
-    outer: OptimizerSpec,
-    compression_params: Mapping[str, Any] | str | None,
-    keys: Sequence[Key],
-    **schedule: float | str | None,
-) -> None:
+def check_equal_on_all_ranks(kv: KVStore, given: Settings, keys: Sequence[Key]) -> None:
     """Raise MismatchError unless all workers have these settings. Defaults are compared by their effective values."""
+    timing, outer, compression_params = given.timing, given.outer, given.compression_params
     settings: dict[str, object] = {
-        **schedule,
+        "round_deadline": given.round_deadline,
+        "outlier_factor": given.outlier_factor,
+        "sync_every": timing.sync_every,
+        "delay": timing.delay,
+        "fragments": "auto" if timing.may_split else timing.fragments,
+        "balance": timing.balance,
         "outer_lr": outer.params["learning_rate"],
         "outer_momentum": outer.params["momentum"],
         "outer momentum warm-up": outer.params.get("momentum_warmup"),
         "outer_merge": outer.params.get("merge") or "mean",
     }
-    if schedule["fragments"] not in (1, "auto"):  # arrays are assigned to fragments by position
+    if timing.fragments > 1:  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())
     codec = RAW if compression_params is None else parse_params(compression_params)
     settings["compression_params"] = params_to_strings(codec) | {"type": type_name(codec)}

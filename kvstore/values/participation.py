@@ -35,10 +35,11 @@ class Participation:
         """Return whether this worker has joined a running job, or a pull has shown that it was late."""
         return False
 
-    def catch_up(self, outs: Mapping[Key, Any]) -> Entered | None:
+    def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
         """Pull the keys until they are up to date, and take part in their rounds from the start of the next one.
 
-        Returns None if no worker has taken a step yet.
+        Returns None if no worker has taken a step yet. `rounds_adapt`: the rounds will become as long as this
+        worker's link needs, so it enters even if it cannot keep up with the current ones.
 
         Raises:
             JoinError: this worker joins a job with `max_workers`, and its link is too slow to catch up.

@@ -68,7 +68,9 @@ LEDGER = "gradkv/sampler"
 """Another such entry: the ledger of `ElasticSampler`."""
 SCHEDULERS = "gradkv/schedulers"
 """Another: JSON with the position of each registered learning-rate scheduler at the last round."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS)
+SCHEDULE = "gradkv/round length"
+"""Another: JSON with the choice of `sync_every="auto"`."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:

@@ -14,6 +14,9 @@ ELASTIC, RESTARTS, CHECKPOINTS = "--max-workers", "--max-restarts", "--checkpoin
 SSH_ELASTIC = "-H + --max-workers"
 UNEVEN, BALANCE_GROUP, DEADLINE_GROUP = "balance, round_deadline", "balance, one group", "round_deadline, one group"
 OVERLAP, OVERLAP_JOINS = "delay, fragments", "delay, fragments + joins, --checkpoint-dir"
+AUTO, AUTO_JOINS = 'sync_every="auto"', 'sync_every="auto" + joins, --checkpoint-dir'
+AUTO_BALANCE_GROUP = 'sync_every="auto" + balance, one group'
+AUTO_FSDP_GROUP = 'sync_every="auto" + FSDP2, one group'
 FSDP, FSDP_GROUP = "FSDP2", "FSDP2, one group"
 FSDP_JOINS = "FSDP2 + joins, --checkpoint-dir"
 FSDP_LIMITS = "FSDP2, one group + balance, round_deadline, periodic checkpoints"
@@ -21,11 +24,13 @@ STOP, STOP_ELASTIC = "early stopping", "early stopping + --max-workers"
 STOP_UNEVEN = "early stopping + balance, round_deadline"
 STOP_OVERLAP = "early stopping + --max-workers + delay, fragments"
 BEST = "load_best_model_at_end, also with joins"
-FEEDBACK, EF21 = "error feedback + outer momentum, spectral merge", "ef21 + round_deadline"
+FEEDBACK, EF21 = "error feedback + outer momentum, scaled or spectral merge", "ef21 + round_deadline"
 OWN_KEYS = "keys of your own + several processes per worker"
 
 DELAYED = {"delay": "auto", "fragments": 2}
 BALANCED = {"settings": {"balance": True}}
+AUTOMATIC = {"sync_every": "auto"}
+AUTO_BALANCED = {"settings": AUTOMATIC | {"balance": True}, "steps": 48}
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}
 FIXED_MACHINES = "need a fixed set of machines"
@@ -43,6 +48,9 @@ def disturbed(loop, fsdp=False):
     flags = "--max-workers 2 --max-restarts 1 --checkpoint-dir FOLDER/saved --checkpoint-every 9"
     options, size = {"steps": 80, "settings": DELAYED, "fsdp": fsdp}, 2 if fsdp else 1
     rows = [FSDP_JOINS] if fsdp else [ELASTIC, RESTARTS, CHECKPOINTS, OVERLAP_JOINS]
+    if not fsdp or loop == "Trainer":
+        options["settings"] = DELAYED | AUTOMATIC
+        rows.append(AUTO_JOINS)
     joins = runs([loop], rows, joiner=True, crash=not fsdp, **options)
     resumes = runs([loop], rows, resumes=True, **options)
     return Job("join", joins, flags, (size, size), then=Job("join", resumes, flags, (size,)))
@@ -63,6 +71,9 @@ JOBS = {
         "join",
         [
             *runs(LOCAL, [PORT, SIZES, SHARE, OVERLAP], settings=DELAYED),
+            *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
+            *runs(["Trainer"], [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
+            *runs(["Lightning"], [STOP], early_stopping=True, end=18, settings=AUTOMATIC),
             *runs(LOCAL, [STREAM], stream=True),
             *runs(LOCAL, [UNEVEN], **BALANCED),
             *runs(LOCAL, [UNEVEN], **LATE),
@@ -87,6 +98,10 @@ JOBS = {
         [
             *runs(["own loop", "Trainer", "accelerate"], [BALANCE_GROUP], **BALANCED),
             *runs(["own loop", "accelerate"], [DEADLINE_GROUP], **LATE),
+            *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
+            *runs(["own loop", "accelerate"], [AUTO_BALANCE_GROUP], **AUTO_BALANCED),
+            *runs(["Trainer"], [AUTO_BALANCE_GROUP], "a number of steps with balance", **AUTO_BALANCED),
+            *runs(["Lightning"], [AUTO_BALANCE_GROUP], "balance .* process group spans them", **AUTO_BALANCED),
             # A pass over these loaders ends between two rounds, and at different steps in the replicas.
             *runs(["accelerate"], [BALANCE_GROUP], prepared_loader=True, samples=28, **BALANCED),
             *runs(["accelerate"], [DEADLINE_GROUP], prepared_loader=True, samples=28, **LATE),
@@ -125,6 +140,7 @@ JOBS = {
             *runs(LOCAL, [SSH_ELASTIC]),
             *runs(["Lightning"], [STOP_ELASTIC], early_stopping=True, end=16),
             *runs(STOPPING, [STOP_OVERLAP], f"with delay .* {NO_VOTE}", early_stopping=True, settings={"delay": 1}),
+            *runs(STOPPING, [STOP_OVERLAP], f"delay=0 .* {NO_VOTE}", early_stopping=True, settings=AUTOMATIC),
             *runs(STOPPING, [STOP_OVERLAP], f"fragments .* {NO_VOTE}", early_stopping=True, settings={"fragments": 2}),
         ],
         "--max-workers 3",
@@ -166,7 +182,8 @@ JOBS = {
             ),
             *runs(["own loop", "Trainer"], [FSDP_LIMITS], f"balance: .*{SAME_STEPS}", fsdp=True, **BALANCED),
             *runs(["accelerate"], [FSDP_LIMITS], f"round_deadline: .*{SAME_STEPS}", fsdp=True, **LATE),
-            *runs(["Lightning"], [FSDP_LIMITS], NO_SHARDING, fsdp=True, **BALANCED),
+            *runs(SHARDING, [AUTO_FSDP_GROUP], f"sync_every: .*{SAME_STEPS}", fsdp=True, settings=AUTOMATIC),
+            *runs(["Lightning"], [FSDP_LIMITS, AUTO_FSDP_GROUP], NO_SHARDING, fsdp=True, **BALANCED),
         ],
         sizes=(4,),
     ),

@@ -42,7 +42,7 @@ from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.overlap import longest_delay
 from kvstore.local_steps.sampling.piggyback import data_settings
 from kvstore.local_steps.sampling.plan import Planner
-from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, check_delay, sync_interval
+from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval, check_delay, sync_interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
@@ -80,18 +80,18 @@ class LocalSteps:
     def __init__(
         self,
         model: Source,
-        every: int | None = None,
+        every: Interval | None = None,
         kvstore: Store = "dist_sync",
         compression_params: Compression | None = AUTO,
         learning_rate: float | None = None,
         momentum: float | None = None,
-        delay: Delay = 0,
+        delay: Delay | None = None,
         fragments: int | None = None,
         balance: bool = False,
         *,
         optimizer: Optimizer | Iterable[Optimizer] | None = None,
         ddp: nn.Module | Iterable[nn.Module] | None = None,
-        sync_every: int | None = None,
+        sync_every: Interval | None = None,
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
@@ -162,6 +162,8 @@ class LocalSteps:
                 raise refused("round_deadline", round_deadline, f"None {reason}")
             # Each shard's job would measure its own rounds, but all shards have to apply them in the same step.
             interval = sync_interval(sync_every, every)
+            if interval == "auto":
+                raise refused("sync_every", interval, f"a number of steps {reason}")
             settings["delay"] = longest_delay(check_delay(delay, interval), interval)
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         _, group_size = rank_and_size() or (0, 1)
@@ -176,7 +178,7 @@ class LocalSteps:
                 parameters = self._link.worker_parameters
                 self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, sync_frozen)
         self._copies.align()
-        interval = sync_interval(sync_every, every)
+        interval = self.sync_every
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
         self._link.observe(self._optimizers, detect_edits)
         self._checkpoints = ReplicaCheckpoints(layout, self._link, self._parameters, self._optimizers)
@@ -213,6 +215,16 @@ class LocalSteps:
     def steps(self) -> int:
         """The number of steps completed so far; see `kvstore.LocalSteps.steps`."""
         return self._link.steps
+
+    @property
+    def sync_every(self) -> int:
+        """The steps of the current round. With 'auto' it changes, in all processes in the same step."""
+        return self._link.status.sync_every
+
+    @property
+    def next_round(self) -> int:
+        """The step count at which the next round begins."""
+        return self._link.status.last_round + self.sync_every
 
     @property
     def schedules(self) -> Schedules:
@@ -363,10 +375,11 @@ class LocalSteps:
                 worker.share_samples(size, seed)
                 ledger = worker.ledger
                 if ledger is not None and settings is not None:
-                    schedule = worker.sync_every, worker.max_delay, bool(self._balance)
-                    planner = Planner(settings.epochs, settings.steps, *schedule)
+                    planner = Planner(
+                        settings.epochs, settings.steps, worker.schedule.first_length, bool(self._balance)
+                    )
                     ledger.step = worker.steps
-                    ledger.start_planning(planner, per_step * replica.size * worker.sync_every)
+                    ledger.start_planning(planner, per_step * replica.size * planner.period)
         if stream is not None:
             self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, stream)
         else:

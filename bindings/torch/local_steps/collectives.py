@@ -61,7 +61,7 @@ class CollectiveWatch:
         if dist.get_rank() == 0:
             log.warning(
                 "replicas wait for each other between rounds: %d of the last %d steps ran a collective across "
-                "replicas, such as an all-reduce of the loss for logging. Run it only at multiples of sync_every, or "
+                "replicas, such as an all-reduce of the loss for logging. Run it at most once in sync_every steps, or "
                 "in a process group of one replica. If it is the all-reduce of a DDP wrapper that LocalSteps was not "
                 "given, pass the wrapper as `ddp`, or to local.add_ddp",
                 steps,

@@ -84,7 +84,7 @@ class EditObserver:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
         if has_written:
             self.accept()
-        if self._worker.steps % self._worker.sync_every == 0:
+        if self._worker.schedule.is_at_round:
             self._in_every_shard(self._edits.end_window)
         self._frozen.after_round()
 
@@ -146,7 +146,9 @@ class _FrozenObserver:
 
     def before_round(self) -> None:
         is_stale = self._worker.check_stale()
-        if self._edited:
+        # Reading the frozen weights is most of a round's cost under LoRA, so only a step that sends the facts does it.
+        sends_facts, _ = self._worker.schedule.due(fragment=0, is_pending=False)
+        if self._edited or not sends_facts:
             return
         edited = set[str]().union(*self._in_every_shard(self._edits.edited_frozen))
         edited -= self._worker.take_settled_frozen()

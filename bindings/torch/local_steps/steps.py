@@ -111,6 +111,9 @@ class ReplicaSteps:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
         began = time.monotonic()
         times_left_out = self._link.status.times_left_out
+        worker = self._link.worker
+        if worker is not None:  # `sync_every="auto"` has to know the binding's overhead too
+            worker.schedule.time.block(began)
         try:
             if self._layout.has_followers:
                 self._average_within_replica()
@@ -123,7 +126,10 @@ class ReplicaSteps:
             if was_left_out and self._layout.is_follower and not self._layout.gathers_shards:
                 recover(self._parameters, self._optimizers)
         finally:
-            self.wait_seconds += time.monotonic() - began
+            now = time.monotonic()
+            self.wait_seconds += now - began
+            if worker is not None:
+                worker.schedule.time.unblock(now)
 
     def _average_within_replica(self) -> None:
         """Average the replica's weights if they differ, as they do if the script bypasses DDP or uses `no_sync`."""

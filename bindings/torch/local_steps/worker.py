@@ -34,7 +34,8 @@ from kvstore.errors import ConfigError, MismatchError
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
 from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.step_count import record_round, steps_after
+from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.step_count import steps_after
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, host_view, like
@@ -56,6 +57,9 @@ class WorkerStatus(msgspec.Struct, frozen=True):
 
     steps: int = 0
     syncs_next: bool = False
+    last_round: int = 0
+    """The step count at which the current round began. The next one begins `sync_every` steps later."""
+    sync_every: int = 1
     rounds: int = 0
     step_jumps: int = 0
     """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
@@ -108,7 +112,7 @@ class Worker:
         self._written = {*parameters.tensors, *parameters.frozen}
         self._state_dict_pre_hooks: list[Callable[[], None]] = []
         self._byte_counts: dict[str, int] | None = None
-        """Cached until the next round, with the two below: the store takes too long to compute them in every step."""
+        """Cached until a round ends, like the two below: the store takes too long to compute them in every step."""
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
 
@@ -150,12 +154,8 @@ class Worker:
         return self._local.steps
 
     @property
-    def sync_every(self) -> int:
-        return self._local.sync_every
-
-    @property
-    def max_delay(self) -> int:
-        return self._local.max_delay
+    def schedule(self) -> Schedule:
+        return self._local.schedule
 
     @property
     def syncs_next(self) -> bool:
@@ -170,12 +170,15 @@ class Worker:
         return list(self._parameters.tensors)
 
     def status(self) -> WorkerStatus:
-        if self._byte_counts is None:
+        if self._byte_counts is None or self.schedule.is_at_round:
             self._rounds, self._workers = self.kvstore.round, self.kvstore.workers
+        if self._byte_counts is None:
             self._byte_counts = self._count_bytes()
         return WorkerStatus(
             steps=self.steps,
             syncs_next=self.syncs_next,
+            last_round=self.schedule.grid.last_start(self.steps),
+            sync_every=self.schedule.length,
             rounds=self._rounds,
             step_jumps=self._earlier_step_jumps + self._local.catch_ups,
             byte_counts=self._byte_counts,
@@ -232,7 +235,7 @@ class Worker:
         self._state_dict_pre_hooks.append(hook)
 
     def share_samples(self, size: int, seed: int) -> None:
-        ledger = LedgerPiggyback(self.kvstore, size, seed, self._local.max_delay / self.sync_every)
+        ledger = LedgerPiggyback(self.kvstore, size, seed, self.schedule)
         self._local.attach(ledger)
         self.ledger = ledger
 
@@ -259,11 +262,13 @@ class Worker:
             return
         self._before_round()
         writes = self.writes_next
+        if writes:
+            self._byte_counts = None
         self._local.step(self._tensors())
         if writes:
             self._written.update(self._parameters.tensors)
         self._after_round()
-        if self.steps % self.sync_every == 0 and self.kvstore.checkpoints.steps.has_copy:
+        if self.schedule.is_at_round and self.kvstore.checkpoints.steps.has_copy:
             self._late_schedulers = LateSchedulers(self._registered_state)
             self._late_teachers = LateTeachers(self._registered_state, self._frozen)
 
@@ -275,6 +280,7 @@ class Worker:
             self._late_teachers.before_step()
         self._close_late_teachers()
         self.check_stale()
+        self._byte_counts = None
         self._before_round()
         self._local.finish(self._tensors())
         self._written.update(self._parameters.tensors)
@@ -283,14 +289,9 @@ class Worker:
     def restart(self, steps: int) -> None:
         """Begin a new run from rank 0's trained parameters. `equalize` has to follow."""
         self.release_keys()
-        self._earlier_step_jumps += self._local.catch_ups
-        del self._local  # frees its copies of the model first
-        self._local = ArrayLocalSteps(self.kvstore, self._tensors(), **self._settings)
-        self._attach_piggybacks()
-        self._local.steps = steps
-        self._local.recovery = RECOVERY
-        self._local.times_left_out = self._times_left_out
-        record_round(self.kvstore, steps)
+        self._local.restart(self._tensors(), steps)
+        if self.ledger is not None:
+            self.ledger.schedule = self.schedule
         self._after_load()
 
     def equalize(self) -> None:
@@ -417,15 +418,14 @@ class Worker:
         if self.kvstore.num_workers > 1:
             self._local.attach(self.facts)
             self._local.attach(self.schedule_reports)
-        if self.ledger is not None:
-            self._local.attach(self.ledger)
 
     def _before_round(self) -> None:
-        self._byte_counts = None
         self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
         self._registered_state.release_checkpoints()
         self._excluded_state.release_checkpoints()
         self._handover.before_round()
+        if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
+            self._local.advisor.last_step = self.ledger.reader.ledger.plan.end
 
     def _after_round(self) -> None:
         was_left_out = self._local.times_left_out > self._times_left_out
@@ -438,7 +438,7 @@ class Worker:
             self._restored_frozen = sorted(self._frozen.loaded)
             if self.after_handover is not None:
                 self.after_handover()
-        if (was_left_out or has_received) and self.steps % self.sync_every == 0:
+        if (was_left_out or has_received) and self.schedule.is_at_round:
             self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this step gets the repaired state
         self._checkpoint_check.after_round()
 

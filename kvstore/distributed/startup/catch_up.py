@@ -70,6 +70,7 @@ def steps_to_catch_up(
     incarnation: int,
     clock: Callable[[], float],
     optional: bool,
+    rounds_adapt: bool = False,
 ) -> Generator[Step, None, Position | None]:
     """Yield the steps of the module's text, and return the position at which the worker has entered.
 
@@ -77,6 +78,7 @@ def steps_to_catch_up(
         own: the last position that this worker has announced. It cannot enter before that.
         optional: the job was not planned with this worker. If its link is too slow, it raises JoinError
             instead of slowing the others down.
+        rounds_adapt: see `Participation.catch_up`.
     """
     keys = [destination.key for destination in destinations]
     for key in keys:
@@ -94,6 +96,8 @@ def steps_to_catch_up(
         if missed <= 1 or seconds < SHORT_PASS:
             break
         fastest, stalled = (seconds, 0) if seconds < 0.98 * fastest else (fastest, stalled + 1)
+        if stalled and rounds_adapt:
+            break
         if stalled == STALLED_PASSES:
             text = (
                 f"the link of rank {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
@@ -184,13 +188,15 @@ class DistParticipation(Participation):
     def is_behind(self, keys: Collection[Key]) -> bool:
         return self._behind or any(self._keys[name].receiver.late for name in keys)
 
-    def catch_up(self, outs: Mapping[Key, Any]) -> Entered | None:
+    def catch_up(self, outs: Mapping[Key, Any], rounds_adapt: bool = False) -> Entered | None:
         with self._locked():
             self._behind = True  # until it has succeeded
             destinations = [Destination(self._keys[name], [out]) for name, out in outs.items()]
             keys = [destination.key for destination in destinations]
             optional = self._grows and self._incarnation > 0 and self._position is None
-            steps = steps_to_catch_up(destinations, self._position, self._incarnation, time.monotonic, optional)
+            steps = steps_to_catch_up(
+                destinations, self._position, self._incarnation, time.monotonic, optional, rounds_adapt
+            )
             position = self._run(steps, keys)
             for destination in destinations:
                 destination.finish()

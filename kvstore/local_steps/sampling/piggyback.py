@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from typing import Literal
 
@@ -14,6 +15,7 @@ from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
+from kvstore.local_steps.schedule import Schedule
 from kvstore.piggyback import Piggyback
 from kvstore.shared_types import SETTINGS_TOPIC
 from kvstore.store import KVStore
@@ -63,8 +65,8 @@ class LedgerPiggyback(Piggyback):
         step: the step count at the next round, which the caller sets. Only the plan needs it.
     """
 
-    def __init__(self, kv: KVStore, size: int, seed: int, share_in_flight: float) -> None:
-        """All ranks call it with the same `size` and `seed`. `share_in_flight` is `delay / sync_every`.
+    def __init__(self, kv: KVStore, size: int, seed: int, schedule: Schedule) -> None:
+        """All ranks call it with the same `size` and `seed`.
 
         For a stream, `size` is a `ShardCount`.
         """
@@ -85,7 +87,7 @@ class LedgerPiggyback(Piggyback):
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
-        self._kv, self._share_in_flight = kv, share_in_flight
+        self._kv, self.schedule = kv, schedule
         self._arrived: Ledger | None = None
         self.step = 0
         self._planner: Planner | None = None
@@ -95,7 +97,7 @@ class LedgerPiggyback(Piggyback):
     def start_planning(self, planner: Planner, throughput: int) -> None:
         """Have the ledger carry a plan. All ranks call it, before their first step.
 
-        `throughput`: this worker's samples in a round of `sync_every` steps. With `balance`, it may take fewer steps.
+        `throughput`: this worker's samples in the planner's `period`. With `balance`, it may take fewer steps.
         """
         kv = self._kv
         kv.group.check_settings("share_data", {"epochs": planner.epochs, "steps": planner.steps})
@@ -119,7 +121,7 @@ class LedgerPiggyback(Piggyback):
         if ledger.version == 0 and ledger.plan is None:
             ledger = ledger.dealt_by(self._initial_throughputs)
             self.reader.adopt(ledger)
-        reports = {rank: Report(self.step, throughput) for rank, throughput in self._initial_throughputs.items()}
+        reports = {rank: self._report_at(self.step, samples) for rank, samples in self._initial_throughputs.items()}
         self._set_ledger(_with_plan(ledger, self._planner.at_start(ledger, reports)))
         if self._arrived is not None:
             self._arrived = _with_plan(self._arrived, self._planner.at_start(self._arrived, reports))
@@ -129,7 +131,7 @@ class LedgerPiggyback(Piggyback):
         reader, row = self.reader, self.own[self._kv.rank]
         if self._planner is not None and reader.ledger.plan is not None:
             row[self._ledger_columns :] = plan.row(reader.ledger.plan, self._report(self._planner))
-        row[: self._ledger_columns] = reader.row(self._share_in_flight)
+        row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
         return self.own
 
     def after_round(self) -> None:
@@ -170,9 +172,18 @@ class LedgerPiggyback(Piggyback):
     def _report(self, planner: Planner) -> Report:
         step, throughput = self.step, self._throughput
         if planner.balance:
-            step += -step % planner.sync_every  # a slow worker's step counts for several, and rounds are at multiples
-            throughput = self.reader.speed or throughput
-        return Report(step, throughput, len(self.reader.drawn))
+            step = self.schedule.grid.next_start(step - 1)  # a slow worker's step counts for several
+            throughput = math.ceil(self.reader.speed * planner.period / self._last_length()) or throughput
+        return self._report_at(step, throughput, len(self.reader.drawn))
+
+    def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
+        next_round = self.schedule.grid.next_start(step)
+        next_plan_at = next_round + self.schedule.max_delay_at(next_round)
+        return Report(step, throughput, self.schedule.max_delay_at(step), next_plan_at, prefetched)
+
+    def _last_length(self) -> int:
+        """Return the length of the round whose steps are being sent."""
+        return self.schedule.grid.length(self.schedule.steps - 1)
 
     def _set_ledger(self, ledger: Ledger) -> None:
         self.reader.ledger = ledger

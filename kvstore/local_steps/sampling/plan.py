@@ -24,7 +24,7 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         initial_steps: the number of steps that the workers who began the job would have needed.
-        throughput: the samples that the job trains on in a round.
+        throughput: the samples that the job trains on in the planner's `period`.
         earlier: the plan for the steps before `start`. With a `delay`, a worker that joins needs it.
     """
 
@@ -52,7 +52,11 @@ class Report(NamedTuple):
 
     step: int
     throughput: int
-    """The samples that it trains on in a round."""
+    """The samples that it trains on in the planner's `period`."""
+    delay: int
+    """The most steps until this round's result is applied."""
+    next_plan_at: int
+    """The latest step at which the next round's is."""
     prefetched: int = 0
 
 
@@ -67,12 +71,14 @@ def row(plan: Plan, report: Report) -> list[int]:
 
 @dataclass(frozen=True)
 class Planner:
-    """Makes the plans of one job, which ends after `epochs` or else at the step `steps`."""
+    """Makes the plans of one job, which ends after `epochs` or else at the step `steps`.
+
+    `period`: the steps over which throughput is counted. It stays the same if the rounds' length changes.
+    """
 
     epochs: float | None
     steps: int | None
-    sync_every: int
-    delay: int
+    period: int
     balance: bool = False
 
     def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Plan:
@@ -95,7 +101,7 @@ class Planner:
         fastest = max(reports, key=lambda rank: reports[rank].step)
         start, start_samples, end, end_samples, initial_steps, throughput = rows[fastest][:_PLAN_COLUMNS]
         earlier = Plan(start, start_samples, end, end_samples, initial_steps, throughput)
-        applied_at = reports[fastest].step + self.delay
+        applied_at = reports[fastest].step + reports[fastest].delay
         if earlier.end <= applied_at:  # the workers stop before they have this round's result
             return earlier
         plan = self._plan(ledger, reports, applied_at, earlier.samples_at(applied_at), initial_steps)
@@ -113,7 +119,7 @@ class Planner:
         if self.epochs is None:
             assert self.steps is not None
             end = self.steps
-            end_samples = round(samples + max(end - start, 0) * throughput / self.sync_every)
+            end_samples = round(samples + max(end - start, 0) * throughput / self.period)
         else:
             end = max(self._last_step(ledger, reports, self.epochs), start)
             end_samples = math.ceil(self.epochs * ledger.size)
@@ -128,7 +134,7 @@ class Planner:
             missing[owner] += max(math.floor(epochs) * ledger.length(shard) - ledger.cursors[shard], 0)
         remaining = max(missing.total(), math.ceil(epochs * ledger.size) - sum(ledger.cursors))
         last_step = step + self._steps_for(remaining, throughput)
-        next_plan_at = (step // self.sync_every + 1) * self.sync_every + self.delay
+        next_plan_at = max(report.next_plan_at for report in reports.values())
         if last_step > next_plan_at:
             return last_step
         if self.balance and remaining:
@@ -142,14 +148,14 @@ class Planner:
             if owner in reports:
                 # It first trains on what it has prefetched, and during the delay on the shards that it had before.
                 report = reports[owner]
-                done_at = step + self.delay + self._steps_for(count + report.prefetched, report.throughput)
+                done_at = step + report.delay + self._steps_for(count + report.prefetched, report.throughput)
             else:
                 done_at = next_plan_at + self._steps_for(count, throughput)
             last_step = max(last_step, done_at)
         return last_step
 
     def _steps_for(self, samples: int, throughput: int) -> int:
-        return math.ceil(samples * self.sync_every / throughput)
+        return math.ceil(samples * self.period / throughput)
 
 
 def _throughput(reports: Mapping[int, Report]) -> int:

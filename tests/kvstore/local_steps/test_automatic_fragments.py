@@ -7,9 +7,10 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.local_steps import balance, diloco
-from kvstore.local_steps.overlap import AutoDelay, TimeSplit
+from kvstore.local_steps import diloco
+from kvstore.local_steps.overlap import AutoDelay
 from kvstore.local_steps.round import Stopwatch
+from kvstore.local_steps.time_split import Flight, TimeSplit
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.test_balance import Clock
 from tests.kvstore.local_steps.test_catch_up import replace, together
@@ -27,12 +28,12 @@ def split_steps(durations, step_seconds=1.0):
     for number in range(1, 7):
         for policy, time in zip(policies, times, strict=True):
             policy.job_step = time.steps = number * EVERY
-            time.block(number * EVERY * step_seconds)
+            time.training_seconds = number * EVERY * step_seconds
         table = sum(policy.before_round() for policy in policies)
         for policy, steps in zip(policies, durations, strict=True):
             policy.table[:] = table
             policy.after_round()
-            policy.note_round(steps * step_seconds)
+            policy.note_round(Flight(steps * step_seconds))
     return {next((step for step in range(99) if policy.fragments_at(step) == 3), None) for policy in policies}
 
 
@@ -46,13 +47,13 @@ def test_only_a_slow_link_splits_the_model():
 class Trainer:
     """A step takes a second, and adds 1 to rank 0's weights and 3 to rank 1's. `written`: when each array changed."""
 
-    def __init__(self, store, clock, **settings):
+    def __init__(self, store, clock, sync_every=EVERY, **settings):
         self.store, self.clock = store, clock
         self.weights = {name: np.zeros(100, np.float32) for name in NAMES}
         self.written = {name: [] for name in NAMES}
         clock.now = 0.0
         settings = {"delay": "auto", "outer_momentum": 0, "compression_params": None} | settings
-        self.local = kvstore.LocalSteps(store, self.weights, EVERY, **settings)
+        self.local = kvstore.LocalSteps(store, self.weights, sync_every, **settings)
         self.now, self.step_seconds = 0.0, 1.0
 
     def train(self, total):
@@ -116,13 +117,12 @@ def test_one_fragment_stays_one_if_it_was_asked_for(make_job, clock):
     assert first.phases(since=0) == {3}
 
 
-def test_it_works_with_a_balanced_straggler(make_job, clock, monkeypatch):
+def test_it_works_with_a_balanced_straggler(make_job, clock):
     def train(store):
         trainer = Trainer(store, clock, balance=True)
         trainer.step_seconds = (1.0, 1.5)[store.rank]
         return trainer.finish(8 * EVERY)
 
-    monkeypatch.setattr(balance, "time", clock)
     first, second = make_job(2, 1).parallel(train)
     assert second.now / 1.5 < 7 * EVERY, "the straggler has skipped steps"
     assert first.phases(since=5 * EVERY) == {0, 3, 6}

@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 import kvstore
-from kvstore.local_steps import balance
+from kvstore.local_steps import balance, diloco
+from kvstore.local_steps.grid import Grid
+from kvstore.local_steps.time_split import TimeSplit
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -30,7 +32,7 @@ class Clock(threading.local):
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(balance, "time", clock)
+    monkeypatch.setattr(diloco, "time", clock)
     return clock
 
 
@@ -60,22 +62,22 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
 
 
 def test_speeds_that_come_late_count_at_once() -> None:
-    balancer = balance.Balancer(10, 0, 2)
-    assert balancer.next_step(0) == 1
+    balancer = balance.Balancer(0, 2, TimeSplit(0.0))
+    assert balancer.next_step(0, Grid.regular(10)) == 1
     balancer.table[:] = 20, 100
     balancer.after_round()  # two steps to a round
     for steps, following in ((1, 10), (5, 10), (9, 10), (10, 15)):
-        assert balancer.next_step(steps) == following
+        assert balancer.next_step(steps, Grid.regular(10)) == following
 
 
 def test_steps_add_up_to_rounds_at_any_pace() -> None:
     for speeds in ([7, 100], [100, 100], [1, 1000], [99, 100], [0, 5]):
-        balancer = balance.Balancer(30, 0, 2)
+        balancer = balance.Balancer(0, 2, TimeSplit(0.0))
         balancer.table[:] = speeds
         balancer.after_round()
         steps, passed = 0, [0]
         while steps < 90:
-            steps = balancer.next_step(steps)
+            steps = balancer.next_step(steps, Grid.regular(30))
             passed.append(steps)
         assert {30, 60, 90} <= set(passed), "it meets the others at every round"
         assert len(passed) - 1 == 3 * max(round(30 * (speeds[0] or 5) / max(speeds)), 1)

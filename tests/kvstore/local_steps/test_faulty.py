@@ -122,7 +122,7 @@ def test_healthy_runs_are_bit_identical(make_job, codec, scales):
 
 def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch):
     monkeypatch.setattr(
-        Balancer, "after_round", lambda self: setattr(self, "_steps_per_round", 1 if self._rank else 100)
+        Balancer, "after_round", lambda self: setattr(self, "_relative_speed", 0.01 if self._rank else 1)
     )
 
     def run(store):

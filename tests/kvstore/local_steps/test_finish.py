@@ -45,7 +45,7 @@ def test_workers_end_with_the_same_weights_and_can_continue(make_job, monkeypatc
     """With `balance`, rank 1 takes two steps per round, and so passes the second fragment's turn at step 13."""
     if "balance" in settings:
         monkeypatch.setattr(
-            Balancer, "after_round", lambda self: setattr(self, "_steps_per_round", 2 if self._rank else 6)
+            Balancer, "after_round", lambda self: setattr(self, "_relative_speed", 1 / 3 if self._rank else 1)
         )
 
     def train(store):

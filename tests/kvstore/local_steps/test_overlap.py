@@ -9,8 +9,10 @@ import pytest
 import kvstore
 from kvstore.compression.encoder import KeyEncoder
 from kvstore.local_steps import diloco
-from kvstore.local_steps.overlap import AutoDelay, BlockingHint, TimeSplit, longest_delay
+from kvstore.local_steps.advice import BlockingHint
+from kvstore.local_steps.overlap import AutoDelay, longest_delay
 from kvstore.local_steps.round import Stopwatch
+from kvstore.local_steps.time_split import Flight, TimeSplit
 from tests.kvstore.conftest import make_job
 from tests.kvstore.local_steps.test_balance import Clock
 
@@ -27,12 +29,12 @@ def delays_after(rounds, sync_every=EVERY):
     for number, durations in enumerate(rounds, 1):
         for time in times:  # a step takes a second
             time.steps += sync_every
-            time.block(number * sync_every)
+            time.training_seconds = number * sync_every
         table = sum(policy.before_round() for policy in policies)
         for policy, seconds in zip(policies, durations, strict=True):
             policy.table[:] = table
             policy.after_round()
-            policy.note_round(seconds)
+            policy.note_round(Flight(seconds))
         (delay,) = {policy.steps for policy in policies}
         delays.append(delay)
     return policies, delays
@@ -92,7 +94,7 @@ def clock(monkeypatch):
     """Each worker sets `now`, and `round_seconds` for the duration that its rounds seem to have."""
     clock = Clock()
     monkeypatch.setattr(diloco, "time", clock)
-    monkeypatch.setattr(Stopwatch, "seconds", property(lambda _: clock.round_seconds))
+    monkeypatch.setattr(Stopwatch, "seconds", property(lambda _: getattr(clock, "round_seconds", None)))
     return clock
 
 
@@ -145,7 +147,7 @@ def test_only_one_rank_gives_the_hint(make_job, clock, caplog, monkeypatch):
     assert "20 % of the time" in hint
 
 
-@pytest.mark.parametrize("delay", ["always", 10, -1, 1.5, None])
+@pytest.mark.parametrize("delay", ["always", 10, -1, 1.5])
 def test_a_wrong_delay_is_refused_with_both_choices(delay):
     with pytest.raises(kvstore.ParameterError, match=r"'delay'.*'auto', or an integer in \[0, 10\)"):
         kvstore.LocalSteps(kvstore.create("local"), {"w": np.zeros(3, np.float32)}, 10, delay=delay)
@@ -224,7 +226,7 @@ def test_a_codec_that_fails_in_the_background_fails_the_round_on_all_ranks(make_
 def test_a_round_is_timed_until_its_result_arrives_not_until_it_is_applied(make_job, may_encode, monkeypatch):
     now, durations = [0.0], []
     monkeypatch.setattr("kvstore.local_steps.round.time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr(AutoDelay, "note_round", lambda _, seconds: durations.append(seconds))
+    monkeypatch.setattr(AutoDelay, "note_round", lambda _, flight: durations.append(flight.seconds))
 
     def train(store):
         weights = {"w": np.zeros(10, np.float32)}

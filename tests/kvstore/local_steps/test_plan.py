@@ -13,6 +13,8 @@ from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
+from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.settings import Timing
 
 SLOTS, EVERY = 6, 10
 
@@ -21,13 +23,17 @@ class Job:
     """`per_step` has the samples in a step of each rank that is present."""
 
     def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0, balance=False):
-        self.planner = Planner(epochs, steps, EVERY, delay, balance)
+        self.planner, self.delay = Planner(epochs, steps, EVERY, balance), delay
         self.per_step, self.prefetch = dict(per_step), prefetch
         self.step, self.progress, self.counted, self.sent = 0, [], Counter(), None
         self.ledger = Ledger.new(size, 0, SLOTS).dealt_by({rank: n * EVERY for rank, n in per_step.items()})
-        self.plan = self.planner.at_start(self.ledger, {rank: Report(0, n * EVERY) for rank, n in per_step.items()})
+        self.plan = self.planner.at_start(self.ledger, {rank: self.report(rank) for rank in per_step})
         self.readers = {rank: Reader.new(self.ledger, rank) for rank in per_step}
         self.uncounted = {rank: [] for rank in per_step}
+
+    def report(self, rank, prefetched=0):
+        next_plan_at = (self.step // EVERY + 1) * EVERY + self.delay
+        return Report(self.step, self.per_step[rank] * EVERY, self.delay, next_plan_at, prefetched)
 
     def join(self, rank, per_step):
         self.readers[rank], self.per_step[rank], self.uncounted[rank] = Reader.new(self.ledger, rank), per_step, []
@@ -45,7 +51,7 @@ class Job:
             self.step += 1
             if self.step % EVERY == 0:
                 self.send()
-            if self.sent and self.step % EVERY == self.planner.delay:
+            if self.sent and self.step % EVERY == self.delay:
                 self.receive()
                 after_round()
         if self.sent:
@@ -58,8 +64,8 @@ class Job:
     def send(self):
         table, rows = np.zeros(self.ledger.table_shape, np.int64), {}
         for rank, reader in self.readers.items():
-            rows[rank] = plan.row(self.plan, Report(self.step, self.per_step[rank] * EVERY, len(reader.drawn)))
-            table[rank] = reader.row(self.planner.delay / EVERY)
+            rows[rank] = plan.row(self.plan, self.report(rank, len(reader.drawn)))
+            table[rank] = reader.row(self.delay / EVERY)
             self.counted.update(self.uncounted[rank])
             self.uncounted[rank] = []
         self.sent = table, rows
@@ -133,7 +139,7 @@ def test_a_resumed_job_keeps_its_plan_unless_its_workers_or_its_epochs_differ():
     ledger = msgspec.structs.replace(Ledger.new(1000, 0, 2), cursors=[2] * 200 + [0] * 56, plan=saved)
 
     def resume(epochs, throughput):
-        return Planner(epochs, None, EVERY, 0).at_start(ledger, {0: Report(50, throughput)})
+        return Planner(epochs, None, EVERY).at_start(ledger, {0: Report(50, throughput, 0, 60)})
 
     assert resume(1, 80) is saved
     assert resume(1, 40) == Plan(50, 400, 200, 1000, 125, 40)
@@ -144,7 +150,7 @@ def test_format_2_of_the_saved_state_is_read():
     earlier = '{"start":0,"start_samples":0,"end":9,"end_samples":8,"initial_steps":9,"throughput":4}'
     fields = f'"start":5,"start_samples":3,"end":7,"end_samples":8,"initial_steps":9,"throughput":6,"earlier":{earlier}'
     ledger = f'{{"size":4,"seed":0,"workers":1,"version":1,"cursors":[1,1,1,0],"owners":[0,0,0,0],"plan":{{{fields}}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, 0.0)
+    piggyback = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Timing(10), 0, 1, 0.0))
     piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
     assert piggyback.reader.ledger.plan == Plan(5, 3, 7, 8, 9, 6, Plan(0, 0, 9, 8, 9, 4))
     assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')

@@ -11,6 +11,8 @@ from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.stream import EMPTY, LENGTH, ShardCount, StreamLedger, StreamReader
+from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.settings import Timing
 
 
 class Job:
@@ -167,7 +169,7 @@ def test_a_stream_without_samples_is_an_error():
 
 def test_a_plan_with_more_steps_continues_from_the_samples_that_were_trained_on():
     ledger = StreamLedger(2, 0, 1, 5, [3 * LENGTH, EMPTY], [0, 0], Plan(0, 0, 50, 200, 50, 40))
-    assert Planner(None, 80, 10, 0).at_start(ledger, {0: Report(50, 40)}) == Plan(50, 200, 80, 320, 80, 40)
+    assert Planner(None, 80, 10).at_start(ledger, {0: Report(50, 40, 0, 60)}) == Plan(50, 200, 80, 320, 80, 40)
 
 
 def test_format_3_of_the_saved_state_is_read():
@@ -179,7 +181,7 @@ def test_format_3_of_the_saved_state_is_read():
         '"skip":[],"current":2,"speed":0,"ends":[[1,3]],"ended":1,"last":2,"padding":null'
     )
     state = f'{{"format":3,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader}}}}}'
-    piggyback = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 7, 0.0)
+    piggyback = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 7, Schedule(Timing(10), 0, 1, 0.0))
     piggyback.load_state(state)
     assert piggyback.state(False) == state
     piggyback.reader.read_until(4, lambda sample: sample != (2, 2))
@@ -189,7 +191,7 @@ def test_format_3_of_the_saved_state_is_read():
 
 
 def test_the_state_of_a_dataset_with_as_many_samples_is_not_taken_for_a_stream_s(caplog):
-    indexed = LedgerPiggyback(kvstore.create("device"), 4, 0, 0.0)
-    stream = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 0, 0.0)
+    indexed = LedgerPiggyback(kvstore.create("device"), 4, 0, Schedule(Timing(10), 0, 1, 0.0))
+    stream = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 0, Schedule(Timing(10), 0, 1, 0.0))
     stream.load_state(indexed.state(False))
     assert type(stream.reader) is StreamReader and "no state for a stream of 4 shards" in caplog.text

@@ -79,6 +79,8 @@ class Trainer:
     `download` is the rounds that the link needs for the uncompressed model.
     """
 
+    rounds_adapt = False
+
     def __init__(self, job, worker, download=0.0):
         self.job, self.worker, self.rank, self.download = job, worker, worker.rank, download
         self.member = job.simulator.machine(worker.name).member
@@ -144,7 +146,12 @@ class Trainer:
 
     def _catch_up(self, destination, joins):
         steps = steps_to_catch_up(
-            [destination], self.position, self.member.incarnation, lambda: self.job.simulator.now, joins
+            [destination],
+            self.position,
+            self.member.incarnation,
+            lambda: self.job.simulator.now,
+            joins,
+            self.rounds_adapt,
         )
         while True:
             try:
@@ -212,6 +219,14 @@ def test_joiner_whose_link_is_too_slow_gives_up_and_delays_no_round(make_cluster
     assert "the link of rank 2 is too slow to catch up" in str(joiner.error) and not joiner.pushed
     assert job.durations().max() < 1.1 * ROUND
     assert 2 * CHUNK < job.largest_history < 4 * CHUNK
+
+
+def test_such_a_joiner_enters_if_the_rounds_adapt_to_its_link(make_cluster):
+    job = elastic(make_cluster, 200)
+    joiner = job.join(2, download=20.0)
+    joiner.rounds_adapt = True
+    job.run()
+    assert joiner.error is None and joiner.pushed
 
 
 def test_joiner_ends_with_the_final_weights_if_the_job_finishes_during_its_download(make_cluster):

@@ -123,6 +123,6 @@ def test_a_straggler_under_balance_has_the_rates_of_the_jobs_step(make_job, monk
 
 
 def test_a_scheduler_whose_position_no_worker_knows_is_named(make_job, monkeypatch, caplog):
-    monkeypatch.setattr(Balancer, "next_step", lambda self, steps: steps + 2)
+    monkeypatch.setattr(Balancer, "next_step", lambda self, steps, grid: steps + 2)
     make_job(2).parallel(lambda store: Script(store, balance=True).train(16))
     assert caplog.text.count("its StepLR is at step 0") == 2 and "ExponentialLR" not in caplog.text

@@ -9,6 +9,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.errors import ConfigError, MismatchError, ParameterError
+from kvstore.local_steps.auto_length import LengthRule
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.round import Stopwatch
 from kvstore.local_steps.sampling.plan import Planner
@@ -73,6 +74,23 @@ def test_replicas_of_different_sizes_see_each_sample_once_per_epoch(make_job):
     small, large = make_job(2).parallel(lambda store: Script(store, 2, accumulation=1 + 2 * store.rank).train())
     assert counts(small.seen.values(), large.seen.values()) == dict.fromkeys(range(SIZE), 2)
     assert small.epoch_ends == large.epoch_ends == [64, 128]
+
+
+@pytest.mark.parametrize("balance", [False, True])
+@pytest.mark.parametrize("lengths", [(3, 12, 48, 24), (30, 15, 9, 60), (6, 6, 6, 90)])
+def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, monkeypatch, lengths, balance):
+    def decide(_, current, costs):
+        return current._replace(after=lengths[current.pivot // 20 % 4], split_at=current.split_at or current.pivot)
+
+    monkeypatch.setattr(LengthRule, "decide", decide)
+    job = make_job(2)
+    small, large = job.parallel(lambda kv: Script(kv, 2 + 4 * kv.rank, every="auto", balance=balance).train())
+    seen = counts(small.seen.values(), large.seen.values())
+    assert len(seen) == SIZE and min(seen.values()) == 2
+    assert small.local.steps == large.local.steps and small.net.bias == large.net.bias
+    if not balance:
+        assert small.rates == pytest.approx(large.rates, abs=1 / 170), "a step of the shorter schedule"
+        assert seen.total() < 2.3 * SIZE
 
 
 def test_the_schedule_is_stretched_over_the_job(make_job):

@@ -1,0 +1,95 @@
+"""What a job tells its user about its schedule. Pure."""
+
+from __future__ import annotations
+
+from kvstore.local_steps.auto_length import AutoLength
+from kvstore.local_steps.overlap import AutoDelay
+from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.time_split import TimeSplit
+
+HINT_SHARE = 0.1
+HINT_AFTER_SECONDS = 30.0
+"""Shorter jobs have little to gain."""
+FEW_ROUNDS = 8
+LONG_ROUND = 20
+"""A run with few rounds of fewer steps is only a trial."""
+
+
+class Advisor:
+    """`last_step`: where the run will end, if the script has said so."""
+
+    def __init__(self, schedule: Schedule) -> None:
+        self.last_step: int | None = None
+        self._schedule = schedule
+        self._hint = BlockingHint()
+        self._reported_length = 0
+        self._has_reported_few_rounds = False
+
+    def after_round(self, workers: int) -> str | None:
+        """Return what is due after a round of fragment 0, in a job that has so many workers now."""
+        schedule, text = self._schedule, None
+        if isinstance(schedule.auto, AutoLength):
+            text = self._chosen_length(schedule.auto)
+        elif isinstance(schedule.auto, AutoDelay):
+            text = schedule.auto.take_warning()
+        elif schedule.max_delay == 0 and schedule.length > 1:
+            text = self._hint.after_round(schedule.time)
+        if text is None and self.last_step is not None:
+            text = self.too_few_rounds(self.last_step, workers)
+        return text
+
+    def too_few_rounds(self, steps: int, workers: int) -> str | None:
+        """Return, once, that a run of so many steps gains little from its workers."""
+        length = self._schedule.grid.after
+        has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
+        if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
+            return None
+        self._has_reported_few_rounds = True
+        remedy = "Use sync_every='auto', or train longer"
+        if self._schedule.length_adapts:
+            remedy = "Shorter rounds need a faster link, or fewer trained parameters, as with LoRA"
+        return (
+            f"this run has too few rounds for more machines to pay: {workers} workers take {steps} steps each, and "
+            f"synchronize only every {length}. {remedy}"
+        )
+
+    def _chosen_length(self, auto: AutoLength) -> str | None:
+        """Report the first choice, and later ones that are at least twice or half as long."""
+        length = auto.agreement.after
+        if not auto.costs or self._reported_length / 2 < length < 2 * self._reported_length:
+            return None
+        self._reported_length = length
+        fastest = min(auto.costs)
+        overhead = max(cost.overhead for cost in auto.costs)
+        fragments = auto.fragments_at(auto.agreement.pivot)
+        split = f" in {fragments} fragments" if fragments > 1 else ""
+        return (
+            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}: an exchange "
+            f"takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and CPU overhead {overhead:.1f} steps"
+        )
+
+
+class BlockingHint:
+    """Recommends `delay="auto"`, once, to a job without a delay."""
+
+    def __init__(self) -> None:
+        self._after_first_round: tuple[float, float] | None = None
+        self._rounds = 0
+        self._is_given = False
+
+    def after_round(self, time: TimeSplit) -> str | None:
+        """Return the hint if it is due."""
+        if self._after_first_round is None:  # that round also waits for workers that started later
+            self._after_first_round = time.training_seconds, time.blocked_seconds
+            return None
+        self._rounds += 1
+        training = time.training_seconds - self._after_first_round[0]
+        blocked = time.blocked_seconds - self._after_first_round[1]
+        total = training + blocked
+        if self._is_given or self._rounds < 2 or total < HINT_AFTER_SECONDS or blocked <= HINT_SHARE * total:
+            return None
+        self._is_given = True
+        return (
+            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: delay='auto' overlaps them "
+            "with training. If they wait for a slower worker, use balance=True"
+        )

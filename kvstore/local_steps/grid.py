@@ -1,0 +1,29 @@
+"""The steps at which rounds begin. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Grid(NamedTuple):
+    """A round begins at the step `pivot`. Rounds have `before` steps up to there, and `after` steps from there on."""
+
+    pivot: int
+    before: int
+    after: int
+
+    @classmethod
+    def regular(cls, length: int) -> Grid:
+        return cls(0, length, length)
+
+    def length(self, step: int) -> int:
+        """Return the steps from `last_start` to `next_start`."""
+        return self.before if step < self.pivot else self.after
+
+    def last_start(self, step: int) -> int:
+        """Return the last step count, up to `step`, at which a round begins."""
+        return step - (step - self.pivot) % self.length(step)
+
+    def next_start(self, step: int) -> int:
+        """Return the first step count after `step` at which a round begins."""
+        return self.last_start(step) + self.length(step)

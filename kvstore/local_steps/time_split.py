@@ -1,0 +1,72 @@
+"""How a worker's time divides into training and rounds. Pure."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Lap(NamedTuple):
+    """The growth of each counter of a `TimeSplit` over some time."""
+
+    training_seconds: float
+    blocked_seconds: float
+    waited_seconds: float
+    steps: int
+    own_steps: int
+
+
+class TimeSplit:
+    """Calls of `block` and `unblock` may nest, so that a binding can add its own part of a round.
+
+    Attributes:
+        waited_seconds: the part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
+        steps, own_steps: the job's and this worker's, which differ under `balance`. The caller counts them.
+    """
+
+    def __init__(self, now: float) -> None:
+        self.training_seconds = 0.0
+        self.blocked_seconds = 0.0
+        self.waited_seconds = 0.0
+        self.steps = 0
+        self.own_steps = 0
+        self._since = now
+        self._depth = 0
+        self._waited_in_block = 0.0
+
+    def block(self, now: float) -> None:
+        self._depth += 1
+        if self._depth == 1:
+            self.training_seconds += now - self._since
+            self._since = now
+
+    def note_wait(self, seconds: float) -> None:
+        """It counts when the block ends, so that both fall into the same lap."""
+        self._waited_in_block += seconds
+
+    def unblock(self, now: float) -> None:
+        self._depth -= 1
+        if self._depth == 0:
+            self.blocked_seconds += now - self._since
+            self.waited_seconds += self._waited_in_block
+            self._since, self._waited_in_block = now, 0.0
+
+    def totals(self) -> Lap:
+        return Lap(self.training_seconds, self.blocked_seconds, self.waited_seconds, self.steps, self.own_steps)
+
+
+class LapTimer:
+    def __init__(self, time: TimeSplit) -> None:
+        self._time = time
+        self._last = time.totals()
+
+    def take(self) -> Lap:
+        """Return the lap since the last call."""
+        before, self._last = self._last, self._time.totals()
+        return Lap._make(new - old for new, old in zip(self._last, before, strict=True))
+
+
+class Flight(NamedTuple):
+    """How long a round was in flight. For `idle_seconds` of that, the push was done and no result had come yet."""
+
+    seconds: float = 0.0
+    idle_seconds: float = 0.0
