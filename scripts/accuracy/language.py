@@ -82,11 +82,16 @@ def _fine_tune(text: str, pretrained: str) -> LanguageTask:
     return LanguageTask(make, train, held_out, batch=1, rate=2e-4)
 
 
-def bible() -> str:
+def verses() -> list[tuple[str, str]]:
+    """Return each verse's number, such as Ge1:1, and its text."""
     if not shutil.which("bible"):
         raise SystemExit("the language tasks need the program `bible`: apt install bible-kjv")
-    verses = subprocess.run(["bible", "-f", "gen1:1-rev22:21"], capture_output=True, text=True, check=True).stdout
-    return "\n".join(verse.partition(" ")[2] for verse in verses.splitlines())  # without the verse numbers
+    output = subprocess.run(["bible", "-f", "gen1:1-rev22:21"], capture_output=True, text=True, check=True).stdout
+    return re.findall(r"(?m)^(\S+) ?(.*)$", output)
+
+
+def bible() -> str:
+    return "\n".join(text for _, text in verses())
 
 
 def _split(tokens: list[int]) -> tuple[Tensor, Tensor]:

@@ -141,9 +141,9 @@ class Network:
         if self.link.up or self.link.down:
             yield from self.limits(self.link.up, self.link.down)
 
-    def limits(self, up: float, down: float | None = None) -> Iterator[str]:
-        """The commands that set every link's Mbit/s, 0 for unlimited; `down` defaults to `up`."""
-        for rank in range(self.workers):
+    def limits(self, up: float, down: float | None = None, ranks: Sequence[int] = ()) -> Iterator[str]:
+        """The commands that set the Mbit/s of all links or of some, 0 for unlimited; `down` defaults to `up`."""
+        for rank in ranks or range(self.workers):
             # Packets on a TUN device lack the Ethernet header, which `overhead` adds.
             sender = (self.hub, f"from{rank}", 14) if self.link.relayed else (self.edge(rank), "uplink", 0)
             for namespace, device, overhead, mbit in (

@@ -113,8 +113,8 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
         before, after = held_out_losses(output)
         assert after < before - 1
         old, new = (load_file(tmp_path / folder / "model.safetensors") for folder in ("tiny", "finetuned"))
-        # Ten steps of Adam move a weight by up to the sum of their learning rates. The spectral merge keeps the norm
-        # of that change, but not its largest element.
+        # Ten steps of Adam move a weight by up to the sum of their learning rates. The merge bounds the norm of
+        # that change, but not its largest element.
         change = new["transformer.wte.weight"] - old["wte.weight"]
         assert 0.01 < np.sqrt(np.mean(change**2)) < 0.063
         assert (tmp_path / "finetuned" / "tokenizer_config.json").exists()

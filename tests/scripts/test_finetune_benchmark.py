@@ -63,13 +63,26 @@ def test_the_summary_has_the_median_speed_up_and_counts_a_missed_target_as_none(
     assert summary(seeds).splitlines()[-1] == "| late | 7.0 s, 4.0 s, not in 4.0 s (15 steps) | 2.00 |"
 
 
-@pytest.mark.parametrize(("system", "stops"), [("local", [13, 23]), ("torchft", [10, 20]), ("hook", [10, 20])])
-def test_the_clock_stops_only_when_no_round_is_in_flight(system, stops, monkeypatch, tmp_path):
+@pytest.mark.parametrize(("system", "stops"), [("torchft", [10, 20]), ("hook", [10, 20])])
+def test_a_system_is_evaluated_at_its_interval(system, stops, monkeypatch, tmp_path):
     points = [Point(0, 0, 0, 5.0)]
     job = SimpleNamespace(curve=points, train=lambda step: points.append(Point(step, 0, 0, 5.0)), run=lambda: None)
     monkeypatch.setattr(Trial, "_started", lambda *_, **__: nullcontext(job))
     Trial(system, msgspec.structs.replace(SETTINGS, steps=20), {}, tmp_path).train(Link(), 10, None)
     assert [point.step for point in points[1:]] == stops
+
+
+@pytest.mark.slow
+def test_the_clock_stops_only_when_no_round_is_in_flight():
+    pytest.importorskip("transformers")
+    from scripts.bench.finetune.worker import LocalSteps, Worker, torch
+
+    local = LocalSteps(torch.nn.Linear(2, 2), 10, "device", optimizer=(), delay=3)
+    worker, stops = SimpleNamespace(_paused_at=None, _train_step=lambda: None), []
+    for _ in range(2):
+        Worker._train_round(worker, local)
+        stops.append(local.steps)
+    assert stops == [13, 23]
 
 
 @pytest.mark.parametrize(("system", "timed_steps"), [("ddp", 3), ("torchft", 5)])

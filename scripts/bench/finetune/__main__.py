@@ -34,6 +34,7 @@ from kvstore.compression.policy import AUTO, CompressionPolicy, warm_up
 from kvstore.errors import KVStoreError
 from scripts.bench.finetune.driver import Trial, finished
 from scripts.bench.finetune.results import (
+    ALONE,
     BASELINES,
     PLOT,
     RESULTS,
@@ -120,7 +121,7 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0], help="Of the data; repeatable.")
 @click.option("--held-out", type=POSITIVE, default=64, help="Sequences to evaluate on.")
 @click.option("--eval-every", type=POSITIVE, default=10, help="Steps between evaluations, if there are no rounds.")
-@click.option("--sync-every", type=POSITIVE, default=10, help="Steps between the rounds of LocalSteps.")
+@click.option("--sync-every", default="auto", help="Steps between the rounds of LocalSteps, or auto.")
 @click.option("--torchft-sync-every", type=POSITIVE, default=40, help="The same for torchft, whose rounds are slow.")
 @click.option("--powersgd-rank", type=POSITIVE, default=4)
 @click.option("--timed-steps", type=POSITIVE, default=3, help="Time a baseline for at least so many steps.")
@@ -130,7 +131,7 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default="finetune-results")
 @click.option("--report", is_flag=True, help="Run nothing; rebuild the table and the plot from the results in --out.")
 def main(
-    text: TextIO | None, eval_every: int, sync_every: int, torchft_sync_every: int, powersgd_rank: int,
+    text: TextIO | None, eval_every: int, sync_every: str, torchft_sync_every: int, powersgd_rank: int,
     only: tuple[str, ...], seeds: tuple[int, ...], out: Path, report: bool, curves: bool, timed_steps: int,
     time_limit: float, **shared: Any,
 ) -> None:  # fmt: skip
@@ -142,7 +143,7 @@ def main(
             save(saved_results(folder), folder)
     else:
         chosen = choose_systems(only, curves)
-        of_rounds = {"local": sync_every, "torchft": torchft_sync_every}
+        of_rounds = {"local": 1, "torchft": torchft_sync_every}
         intervals = {name: of_rounds.get(name, eval_every) for name in chosen}
         for name, interval in intervals.items():
             if shared["steps"] % interval:
@@ -170,7 +171,7 @@ def choose_systems(only: tuple[str, ...], curves: bool) -> list[str]:
 
 
 def compare(
-    text: str, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, int],
+    text: str, shared: dict[str, Any], intervals: dict[str, int], options: dict[str, Any],
     timing: tuple[int, float] | None, out: Path,
 ) -> None:  # fmt: skip
     """Run the systems that `intervals` names, and save after each."""
@@ -199,13 +200,14 @@ def measure(trial: Trial, interval: int, timing: tuple[int, float] | None, out: 
         target = None if source.system == "global" else saved.target
         losses = saved.curves.get(source.system)
         matches = losses and losses.label == source.label and losses.curve[1].step == interval
-        if not (losses and matches and finished(losses.curve, settings.steps, target)):
+        is_timed_in_full = name in ALONE and timing is not None  # it uses no link, so one run gives loss and time
+        if is_timed_in_full or not (losses and matches and finished(losses.curve, settings.steps, target)):
             losses = source.train(Link(), interval, target)
             with updating(out, settings) as results:
                 results.curves[source.system] = losses
         if timing is None:
             return
-        run = trial.time(losses, *timing)
+        run = losses if is_timed_in_full else trial.time(losses, *timing)
     else:
         run = trial.train(settings.link, interval, saved.target)
     with updating(out, settings) as results:

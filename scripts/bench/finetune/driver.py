@@ -20,7 +20,7 @@ from typing import Any
 import click
 import msgspec
 
-from scripts.bench.finetune.results import ALONE, SYSTEMS, WITH_ROUNDS, Point, Run, Settings, steps_in_flight
+from scripts.bench.finetune.results import ALONE, SYSTEMS, WITH_ROUNDS, Point, Run, Settings
 from scripts.bench.network import Hosts, Link, Network, hosts, made, traffic
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -72,7 +72,7 @@ class Trial:
 
     system: str
     settings: Settings
-    options: dict[str, int]
+    options: dict[str, Any]
     tokens: Path
 
     @property
@@ -80,15 +80,13 @@ class Trial:
         return SYSTEMS[self.system].format(**self.options)
 
     def train(self, link: Link, interval: int, target: float | None) -> Run:
-        """Train until `finished`, and evaluate every `interval` steps.
+        """Train until `finished`, and evaluate every `interval` steps, or after each round of `LocalSteps`.
 
         The clock stops for that, so no round may be in flight: its transfer would not be timed.
         """
-        step = steps_in_flight(self.system, interval)
         with self._started(link, timing_only=False) as job:
             while not finished(job.curve, self.settings.steps, target):
-                step += interval
-                job.train(step)
+                job.train(job.curve[-1].step + interval)
             return job.run()
 
     def time(self, losses: Run, least_steps: int, time_limit: float) -> Run:
@@ -129,7 +127,7 @@ class Job:
 
     def train(self, until: int) -> None:
         began = time.perf_counter()
-        ask(self._workers, "train", until)
+        until = max(ask(self._workers, "train", until))
         seconds, sent = self.curve[-1].seconds + time.perf_counter() - began, self._sent() - self._sent_before
         self.curve.append(Point(until, seconds, sent, None if self._timing_only else self._loss()))
         loss = "" if self._timing_only else f", loss {self.curve[-1].loss or math.nan:.4f}"

@@ -11,7 +11,6 @@ from typing import Literal
 import msgspec
 from matplotlib.figure import Figure
 
-from kvstore.local_steps.overlap import longest_delay
 from scripts.bench.network import PROFILES, Link
 
 SYSTEMS = {
@@ -23,7 +22,7 @@ SYSTEMS = {
     "torchft": "torchft's DiLoCo, `sync_every={torchft_sync_every}`",
     "hook": "DDP, `codec_hook()`",
     "optimizer": "`DistributedOptimizer`, `auto`",
-    "local": '`LocalSteps`, `sync_every={sync_every}`, `delay="auto"`',
+    "local": "`LocalSteps`, `sync_every={sync_every}`, overlapped",
 }
 """The label of each. `global` runs first: it computes what DDP does, and its final loss is the others' target."""
 ALONE = ("single", "global")
@@ -31,7 +30,7 @@ WITH_ROUNDS = ("torchft", "local")
 WITH_WORKER_BATCH = ("single", *WITH_ROUNDS)
 """Their optimizers see one worker's batch, and have the learning rate `worker_lr`."""
 BASELINES = (*ALONE, "ddp", "fp16", "powersgd", "torchft")
-"""Their loss curves come from an unlimited link, and their times from a second run."""
+"""Their loss curves come from an unlimited link, and their times from a second run if they use a link."""
 _PALETTE = ("#AAAAAA", "#666666", "black", "#CC79A7", "#E69F00", "#D55E00", "#56B4E9", "#0072B2", "#009E73")
 COLOURS = dict(zip(SYSTEMS, _PALETTE, strict=True))
 NEAR = 1.01
@@ -58,11 +57,6 @@ class Settings(msgspec.Struct, frozen=True):
         """The profile's link; `rate` replaces its rates."""
         link = PROFILES[self.profile] if self.profile else Link()
         return replace(link, up=self.rate, down=self.rate) if self.rate else link
-
-
-def steps_in_flight(system: str, sync_every: int) -> int:
-    """Return how many steps after a multiple of `sync_every` that round has certainly arrived."""
-    return longest_delay("auto", sync_every) if system == "local" else 0
 
 
 class Point(msgspec.Struct, frozen=True):

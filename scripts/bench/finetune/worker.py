@@ -9,6 +9,7 @@ import copy
 import json
 import os
 import sys
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -43,16 +44,18 @@ class Worker:
         if system == "torchft":  # imports are not timed, as those of gradkv above
             import scripts.bench.finetune.torchft_diloco  # noqa: F401
         self._steps = 0
+        self._paused_at: float | None = None
         torch.manual_seed(1000 * settings.seed + rank)  # for dropout
 
-    def start(self, options: dict[str, int], timing_only: bool) -> None:
+    def start(self, options: dict[str, Any], timing_only: bool) -> None:
         """Join the other workers. All have loaded the same weights, so no system sends them."""
         if self._system == "optimizer":
             kv, parameters = kvstore.create("dist_sync"), self._model.named_parameters()
             self._optimizer = DistributedOptimizer(self._optimizer, parameters, kv, {"type": "auto"})
         elif self._system == "local":
             every = options["sync_every"]
-            self._local = LocalSteps(self._model, optimizer=self._optimizer, sync_every=every, delay="auto")
+            # With fragments, some round would always be in flight, and the clock could not stop for an evaluation.
+            self._local = LocalSteps(self._model, every, optimizer=self._optimizer, delay="auto", fragments=1)
         elif self._system == "torchft":
             from scripts.bench.finetune.torchft_diloco import TorchftDiloco
 
@@ -62,21 +65,40 @@ class Worker:
             dist.init_process_group("gloo", f"tcp://{FIRST}:29500", rank=self._rank, world_size=self._workers)
             self._wrapped = wrap_in_ddp(self._model, self._system, options["rank"], skip_warm_up=timing_only)
 
-    def train(self, until: int) -> None:
-        for step in range(self._steps, until):
-            self._train_step(self._batches[step % len(self._batches)])
-            self._schedule.step()
-            if self._local is not None:
-                self._local.step()
-        self._steps = until
+    def train(self, until: int) -> int:
+        """Return the step count. Local steps ignore `until`, and train until the next round's result is applied."""
+        if self._local is not None:
+            self._train_round(self._local)
+        else:
+            while self._steps < until:
+                self._train_step()
+        return self._steps
 
-    def _train_step(self, tokens: torch.Tensor) -> None:
+    def _train_round(self, local: LocalSteps) -> None:
+        worker = local._link.worker
+        assert worker is not None
+        clock = worker.schedule.time  # it stops with the driver's, or "auto" would take evaluations for slow steps
+        if self._paused_at is not None:
+            clock.block(self._paused_at)
+            clock.note_wait(time.monotonic() - self._paused_at)
+            clock.unblock(time.monotonic())
+        has_result = False
+        while not has_result:
+            self._train_step()
+            has_result = worker.writes_next
+            local.step()
+        self._paused_at = time.monotonic()
+
+    def _train_step(self) -> None:
+        tokens = self._batches[self._steps % len(self._batches)]
         self._optimizer.zero_grad()
         self._wrapped.train()(tokens, labels=tokens).loss.backward()
         if isinstance(self._optimizer, DistributedOptimizer):
             self._optimizer.synchronize()  # so that the averaged gradients are clipped
         torch.nn.utils.clip_grad_norm_(self._wrapped.parameters(), 1.0)
         self._optimizer.step()
+        self._schedule.step()
+        self._steps += 1
 
     def evaluate(self) -> float:
         """Return the summed loss of this worker's share of the held-out sequences."""
