@@ -4,7 +4,7 @@ gradkv launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt  # sever
 """
 
 import os
-from typing import TextIO
+from typing import Any, TextIO
 
 import click
 import torch
@@ -43,9 +43,9 @@ def evaluate(model: torch.nn.Module, data: torch.Tensor) -> float:
 @click.option("--steps", type=click.IntRange(1), default=200)
 @click.option("--batch", type=click.IntRange(1), default=2, help="Sequences per process and step.")
 @click.option("--lr", type=click.FloatRange(0, min_open=True), default=5e-5, help="Peak learning rate.")
-@click.option("--sync-every", type=click.IntRange(1), default=20, help="Steps per round.")
+@click.option("--sync-every", default="auto", help="Steps per round, or auto.")
 @click.option("--out", type=click.Path(file_okay=False, writable=True), default="finetuned", help="Output directory.")
-def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every: int, out: str) -> None:
+def main(text: TextIO, name: str, steps: int, batch: int, lr: float, sync_every: Any, out: str) -> None:
     data, held_out = tokenize(text.read(), name)
     kv = None if "WORLD_SIZE" in os.environ else kvstore.create("dist_sync")  # under torchrun, LocalSteps creates it
     local_rank = int(os.environ["LOCAL_RANK"]) if kv is None else kv.local_rank

@@ -1,4 +1,4 @@
-"""DiLoCo: workers train independently, and every 50 steps the servers apply the mean pseudo-gradient.
+"""DiLoCo: workers train independently, and every few steps the servers merge their pseudo-gradients.
 
 gradkv launch -n 2 -s 2 -- python scripts/examples/local_steps.py [EPOCHS]
 """
@@ -24,7 +24,7 @@ loader = torch.utils.data.DataLoader(train, batch_size=32, sampler=sampler)
 
 net = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
 inner = torch.optim.AdamW(net.parameters(), lr=0.003)
-local = LocalSteps(net, optimizer=inner, sync_every=50, kvstore=kv)
+local = LocalSteps(net, optimizer=inner, sync_every="auto", kvstore=kv)
 local.register_state(inner)  # included in checkpoints
 
 for epoch in range(local.steps // len(loader), epochs):
@@ -34,6 +34,7 @@ for epoch in range(local.steps // len(loader), epochs):
         inner.step()
         inner.zero_grad()
         local.step()
+local.finish()  # one model on all workers
 
 if kv.rank == 0:
     with torch.no_grad():

@@ -2,7 +2,7 @@
 
 torchrun --nproc-per-node 2 scripts/examples/lora.py [STEPS] [MODEL]
 
-The callback replaces DDP's all-reduce in every step by a round of local steps (DiLoCo) in every tenth.
+The callback replaces DDP's all-reduce in every step by local steps (DiLoCo), whose rounds run in the background.
 
 `pip install '.[huggingface]'` in a clone installs what it needs. The model, distilgpt2, is downloaded once (350 MB);
 MODEL may be another one, or a folder.
@@ -34,7 +34,7 @@ args = TrainingArguments(
     max_steps=steps, logging_steps=10, per_device_train_batch_size=4, learning_rate=0.002,
 )  # fmt: skip
 trainer = Trainer(model, args, train_dataset=data[:-32], eval_dataset=data[-32:])
-LocalStepsCallback(sync_every=10, delay="auto").attach(trainer)
+LocalStepsCallback(sync_every="auto").attach(trainer)
 
 before = trainer.evaluate()["eval_loss"]
 trainer.train()

@@ -2,7 +2,7 @@
 
 gradkv launch -n 2 -s 2 -- python scripts/examples/transformer.py [STEPS] [WIDTH]
 
-The dataset has 5 MB. 1000 steps take four minutes of CPU time, and reduce the loss from 5.5 (random guessing) to 1.57.
+The dataset has 5 MB. 1000 steps take four minutes of CPU time. Random guessing has a loss of 5.5.
 The script then samples a few lines from the model, which look like Python but are meaningless.
 """
 
@@ -52,7 +52,7 @@ torch.set_num_threads(1)  # the workers share this machine
 net = Transformer()
 inner = torch.optim.AdamW(net.parameters())
 schedule = torch.optim.lr_scheduler.OneCycleLR(inner, max_lr=0.005, total_steps=steps)
-local = LocalSteps(net, optimizer=inner, sync_every=25, delay="auto")
+local = LocalSteps(net, optimizer=inner, sync_every="auto")
 local.register_state(inner, schedule)  # included in checkpoints
 kv = local.kvstore
 
@@ -64,10 +64,11 @@ for step in range(local.steps + 1, steps + 1):
     inner.step()
     schedule.step()
     inner.zero_grad()
-    local.step()  # every 25th call synchronizes
+    local.step()
     if kv.rank == 0 and (step % 100 == 0 or step == steps):
         with torch.no_grad():
             print(f"step {step}: loss {loss(test):.2f} after {time.monotonic() - start:.0f} s", flush=True)
+local.finish()
 
 if kv.rank == 0:
     written = list(b"def ")
