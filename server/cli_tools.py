@@ -212,7 +212,9 @@ def _packet_loss(text: str) -> float:
 @click.option("--bandwidth", default="100Mbit/s", metavar="RATE", help=_BANDWIDTH)
 @click.option("--upload", metavar="RATE", help="A worker's upload rate, if it differs from --bandwidth.")
 @click.option("--download", metavar="RATE", help="A worker's download rate, if it differs from --bandwidth.")
-@click.option("--first-bandwidth", metavar="RATE", help="That of the machine that runs gradkv launch, if it differs.")
+@click.option(
+    "--first-bandwidth", metavar="RATE", help="That of the machine of gradkv launch. Predicts only such a job."
+)
 @click.option("--loss", type=_packet_loss, default="0%", metavar="PERCENT", help="Packet loss, such as 0.1%.")
 @click.option(
     "--latency", "--rtt", type=Amount(MILLISECONDS, "duration"), default="1ms",
@@ -268,7 +270,8 @@ def plan(
         given.get("first_bandwidth"),
     )
     codecs = {text: planning.measure_codec(text, workers) for text in chosen}
-    planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
+    if job.first_bandwidth is None:  # the table assumes a server on every machine
+        planning.print_plan(job, planning.ways(job, codecs, planning.measure_powersgd()))
     for name, codings in codecs.items():
         console().print(planning.launch_verdict(job, name, *codings))
     return 0

@@ -246,13 +246,13 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     """Say how long such a round takes with the codec of this `name`, and whether the first machine limits it."""
     seconds = launched_round(job, push, pull)
     text = (
-        f"Under gradkv launch, all traffic crosses the first machine's link. A round of local steps with {name} then "
-        f"takes {seconds:.1f} s, the time of {seconds / job.step:.1f} steps."
+        f"Under gradkv launch, all traffic crosses the first machine's link. With the codec {name}, the exchange in a "
+        f"round of local steps then takes {seconds:.1f} s, the time of {seconds / job.step:.1f} steps."
     )
     enough = (job.machines - 1) * job.bandwidth
     faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
-        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, a round takes {faster:.1f} s."
+        text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, it takes {faster:.1f} s."
     return text
 
 
