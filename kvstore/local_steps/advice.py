@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.local_steps.auto_length import AutoLength
+from kvstore.local_steps.auto_length import BLOCKED_SHARE, AutoLength
 from kvstore.local_steps.overlap import AutoDelay
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.time_split import TimeSplit
@@ -44,10 +44,12 @@ class Advisor:
         has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
         if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
             return None
-        self._has_reported_few_rounds = True
         remedy = "Use sync_every='auto', or train longer"
         if self._schedule.length_adapts:
-            remedy = "Shorter rounds need a faster link, or fewer trained parameters, as with LoRA"
+            if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
+                return None  # a tiny model's rounds have many steps on any link
+            remedy = "Train longer, or shorten the rounds by a faster link or fewer trained parameters, as with LoRA"
+        self._has_reported_few_rounds = True
         return (
             f"this run has too few rounds for more machines to pay: {workers} workers take {steps} steps each, and "
             f"synchronize only every {length}. {remedy}"
@@ -63,9 +65,13 @@ class Advisor:
         overhead = max(cost.overhead for cost in auto.costs)
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
+        reason = "to hide the exchange"
+        if auto.rule.is_cpu_bound(fastest.flight, overhead) or not auto.rule.overlaps:
+            reason = f"to keep their cost under {100 * BLOCKED_SHARE:.0f} % of the time"
         return (
-            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}: an exchange "
-            f"takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and CPU overhead {overhead:.1f} steps"
+            f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: an "
+            f"exchange takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
+            f"{overhead:.1f} steps"
         )
 
 

@@ -54,7 +54,7 @@ class Agreement(NamedTuple):
     slack_rounds: int = 0
     """For how many rounds in a row shorter ones would have done."""
     backoff: int = 1
-    """The `slack_rounds` after which rounds shrink. It doubles whenever that had to be undone."""
+    """The `slack_rounds` after which rounds shrink. It quadruples whenever that had to be undone."""
 
     @property
     def grid(self) -> Grid:
@@ -103,7 +103,7 @@ class LengthRule:
             if self.may_split and not current.split_at and is_slow and with_fragments <= needed / 2:
                 current, needed = current._replace(split_at=current.pivot), with_fragments
             length = max(self._allowed(HEADROOM * needed), current.after)
-            backoff = 2 * current.backoff if current.has_shrunk else current.backoff
+            backoff = 4 * current.backoff if current.has_shrunk else current.backoff
             return current._replace(after=length, has_shrunk=0, slack_rounds=0, backoff=backoff)
 
         # While rounds are hidden, the last worker to push may be the one with the best link. So all links count here.
@@ -116,6 +116,9 @@ class LengthRule:
         # A worker that misses this table, after a timeout, gets the next one within a third of the current length.
         length = max(enough, self._allowed(current.after / 2))
         return current._replace(after=length, has_shrunk=1, slack_rounds=0)
+
+    def is_cpu_bound(self, flight: float, overhead: float) -> bool:
+        return self._needed(0.0, overhead) > self._needed(flight, 0.0)
 
     def _needed(self, flight: float, overhead: float) -> float:
         """Return the shortest round that hides these costs."""
@@ -150,7 +153,7 @@ class AutoLength(Piggyback):
         self.job_step = 0
         self.costs: list[Costs] = []
         self.steps = self.agreement.after
-        self._rule = rule
+        self.rule = rule
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
@@ -158,10 +161,10 @@ class AutoLength(Piggyback):
 
     def initial_table(self, kv: KVStore) -> NDArray:
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
-        agreement = self._rule.first()
+        agreement = self.rule.first()
         if text := kv.checkpoints.user_state.get(SCHEDULE):
             try:
-                agreement = self._rule.resumed(msgspec.json.decode(str(text), type=_Saved).agreement)
+                agreement = self.rule.resumed(msgspec.json.decode(str(text), type=_Saved).agreement)
             except msgspec.DecodeError as error:
                 raise CheckpointError(f"the checkpoint's state of sync_every='auto' cannot be read: {error}") from error
         table = np.zeros_like(self.table)
@@ -221,5 +224,5 @@ class AutoLength(Piggyback):
         self.steps = self.agreement.after
         if all(cost.flight for cost in costs):  # one that has just joined may be the straggler
             self.costs = costs
-            self.agreement = self._rule.decide(self.agreement, costs)
+            self.agreement = self.rule.decide(self.agreement, costs)
             self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs))

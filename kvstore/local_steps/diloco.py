@@ -190,6 +190,8 @@ class LocalSteps:
         self._token = take_over(kv, settings.outer, settings.compression_params)
         self.schedule = schedule = Schedule(settings.timing, kv.rank, kv.num_workers, time.monotonic())
         self.advisor = Advisor(schedule)
+        if not (schedule.length_adapts and kv.checkpoints.resuming):
+            kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
         device = None
         with self._blocking():
             if not settings.cpu_offload:
@@ -254,44 +256,48 @@ class LocalSteps:
             weights = self._validate(arrays)
         self._count_step(weights)
         self._synced = bool(starting) and self.schedule.rounds_synchronize_all
-        try:
-            if starting or ending:
-                with self._blocking():
-                    arrays = self._exchange(starting, ending, arrays, weights)
-        finally:
+        if not (starting or ending):
             self._follow_fragments()
-        if self._fragments.first in ending:
-            self._tell(self.advisor.after_round(len(self.kvstore.workers)))
-        return arrays
+            return arrays
 
-    def _exchange(
-        self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any], weights: Mapping[Key, Any]
+        with self._blocking():
+            try:
+                with self._synchronizing():
+                    try:
+                        self._prepare_checkpoint(starting)
+                    finally:  # also after Ctrl-C, since all ranks must begin the same rounds
+                        self._announce(starting)
+                        for fragment in starting:
+                            fragment.start_round(weights, self.steps, self.frozen, borrow=self.max_delay == 0)
+                        if self._fragments.first in starting:
+                            record_round(self.kvstore, self.steps)
+                    arrays = self._end_rounds(ending, arrays, weights)
+                return self._after_rounds(starting, ending, arrays)
+            finally:
+                self._follow_fragments()
+
+    def _prepare_checkpoint(self, starting: list[Fragment]) -> None:
+        if starting:
+            with self._waiting():
+                self._periodic.complete()
+        if self._fragments.first in starting:
+            self._periodic.announce(self.steps)
+
+    def _announce(self, starting: list[Fragment]) -> None:
+        if starting:  # with `balance`, this step may have passed the count at which their rounds begin
+            self._catch_up.announce(starting, max(fragment.last_start(self.steps) for fragment in starting))
+
+    def _after_rounds(
+        self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any]
     ) -> Mapping[Any, Any]:
-        with self._synchronizing():
-            if starting:
-                self._start_rounds(starting, weights)
-            arrays = self._end_rounds(ending, arrays, weights)
         if self._catch_up.is_behind:
             return self._catch_up_if_behind(arrays)
         if self._fragments.first in starting and self._periodic.checkpoints.enabled:
             self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
+        if self._fragments.first in ending:
+            self._tell(self.advisor.after_round(len(self.kvstore.workers)))
         return arrays
-
-    def _start_rounds(self, starting: list[Fragment], weights: Mapping[Key, Any]) -> None:
-        steps, has_first = self.steps, self._fragments.first in starting
-        try:
-            with self._waiting():
-                self._periodic.complete()
-            if has_first:
-                self._periodic.announce(steps)
-        finally:  # also after Ctrl-C, since all ranks must begin the same rounds
-            # With `balance`, this step may have passed the count at which their rounds begin.
-            self._catch_up.announce(starting, max(fragment.last_start(steps) for fragment in starting))
-            for fragment in starting:
-                fragment.start_round(weights, steps, self.frozen, borrow=self.max_delay == 0)
-            if has_first:
-                record_round(self.kvstore, steps)
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
@@ -347,6 +353,7 @@ class LocalSteps:
         steps = convert_value(steps, Count, "steps", "LocalSteps.restart")
         check_equal_on_all_ranks(self.kvstore, self._settings, list(flatten(arrays)))
         self._fragments.join()
+        self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
         del self._fragments, self._periodic, self._catch_up  # frees their copies of the model first
         self.start = self._begin(arrays)
         for piggyback in self._attached:

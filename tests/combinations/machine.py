@@ -30,6 +30,7 @@ import kvstore
 from kvstore.bindings import accelerate, huggingface, lightning
 from kvstore.bindings.frameworks.local_training import _using_job
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, average_shards, codec_hook, rank_in_job
+from kvstore.local_steps.auto_length import LengthRule
 from kvstore.local_steps.balance import Balancer
 
 FOLDER = Path(sys.argv[1])
@@ -349,7 +350,13 @@ def half_speed_after_the_first(balancer):
     return balancer.own
 
 
+def alternate_lengths(rule, current, costs):
+    """The real choice depends on this machine's load, and could leave a short job without a checkpoint."""
+    return current._replace(after=3 if current.after == 6 else 6)
+
+
 def main():
+    LengthRule.decide = alternate_lengths
     warnings.simplefilter("ignore")
     transformers.logging.set_verbosity_error()
     for number, options in enumerate(json.loads((FOLDER / "runs.json").read_text())):

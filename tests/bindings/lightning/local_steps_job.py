@@ -68,12 +68,12 @@ def check_a_collective_in_every_step_gets_a_warning():
         fit(LocalStepsCallback(sync_every=20), net=Synced(), batches=8, max_epochs=1)
 
 
-def check_the_default_merge_is_spectral():
-    default, spectral, mean = (
+def check_the_default_merge_is_scaled():
+    default, scaled, mean = (
         fit(LocalStepsCallback(3, compression_params=None, outer_merge=merge), max_steps=3).weights
-        for merge in (None, "spectral", "mean")
+        for merge in (None, "scaled", "mean")
     )
-    assert torch.equal(default, spectral)
+    assert torch.equal(default, scaled)
     assert not torch.allclose(default, mean)
 
 

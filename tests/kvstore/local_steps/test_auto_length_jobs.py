@@ -46,11 +46,11 @@ def assert_agree(first, second):
 
 @each_setting
 def test_rounds_grow_and_shrink_on_all_ranks_and_lose_no_progress(make_job, clock, caplog, settings):
-    trainers = make_job(2, 2).parallel(lambda store: Auto(store, clock, **settings).finish(20).finish(37).finish(701))
+    trainers = make_job(2, 2).parallel(lambda store: Auto(store, clock, **settings).finish(20).finish(37).finish(901))
     assert_agree(*trainers)
-    assert_no_progress_is_lost(trainers, 701)
+    assert_no_progress_is_lost(trainers, 901)
     lengths = trainers[0].lengths
-    assert lengths[1] < lengths[100] > lengths[701]
+    assert lengths[1] < lengths[100] > lengths[901]
     assert caplog.text.count(f"chose rounds of {lengths[100]} steps") == 1
 
 
@@ -118,19 +118,32 @@ def test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_
     assert_no_progress_is_lost((make_job(2, 1) if is_new_job else job).parallel(load), 100)
 
 
-def alone(saved=None, **settings):
-    store = kvstore.create("device")
-    if saved is not None:
-        store.checkpoints.user_state["gradkv/round length"] = saved
-    return kvstore.LocalSteps(store, {"w": np.zeros(3, np.float32)}, **{"sync_every": "auto"} | settings)
+def alone(**settings):
+    return kvstore.LocalSteps(kvstore.create("device"), {"w": np.zeros(3, "f4")}, **{"sync_every": "auto"} | settings)
 
 
-def test_format_1_of_the_saved_state_is_read():
-    local = alone('{"format":1,"agreement":[36,12,21,24,0,0,2]}')
+def loaded(saved, path):
+    writer, local = alone(), alone()
+    writer.kvstore.checkpoints.user_state["gradkv/round length"] = saved
+    writer.kvstore.save(path)
+    local.kvstore.load(path)
+    return local
+
+
+def test_a_second_run_measures_its_own_rounds(make_job, clock):
+    def train(store):
+        return Auto(store, clock).finish(50).lengths, Auto(store, clock).finish(50).lengths
+
+    for first, second in make_job(2, 1).parallel(train):
+        assert first == second
+
+
+def test_format_1_of_the_saved_state_is_read(tmp_path):
+    local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
     local.steps = 36
     assert (local.sync_every, local.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
     with pytest.raises(CheckpointError, match="sync_every"):
-        alone('{"format":2}')
+        loaded('{"format":2}', tmp_path / "store")
 
 
 def test_wrong_settings_are_refused(make_job):

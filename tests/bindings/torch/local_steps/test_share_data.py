@@ -86,9 +86,9 @@ def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, mon
     job = make_job(2)
     small, large = job.parallel(lambda kv: Script(kv, 2 + 4 * kv.rank, every="auto", balance=balance).train())
     seen = counts(small.seen.values(), large.seen.values())
-    assert len(seen) == SIZE and min(seen.values()) == 2
+    assert len(seen) == SIZE and min(seen.values()) >= 2
     assert small.local.steps == large.local.steps and small.net.bias == large.net.bias
-    if not balance:
+    if not balance:  # with it, the job ends only after a round, however long that is
         assert small.rates == pytest.approx(large.rates, abs=1 / 170), "a step of the shorter schedule"
         assert seen.total() < 2.3 * SIZE
 
