@@ -36,6 +36,7 @@ from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.step_count import steps_after
+from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
 from kvstore.values.arrays import Template, host_view, like
@@ -445,7 +446,7 @@ class Worker:
     def _count_bytes(self) -> dict[str, int]:
         """`LocalSteps.stats` reports the traffic of the model, so the small tables are left out."""
         stats = self.kvstore.stats()
-        tables = [stats["keys"].get(table.key, {}) for table in (self.facts, self.schedule_reports)]
+        tables = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
         return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
