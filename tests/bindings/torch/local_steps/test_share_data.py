@@ -82,13 +82,21 @@ def test_every_sample_is_seen_while_the_rounds_change_their_length(make_job, mon
     def decide(_, current, costs):
         return current._replace(after=lengths[current.pivot // 20 % 4], split_at=current.split_at or current.pivot)
 
+    def half_speed_on_rank_0(balancer):
+        balancer.own[balancer._rank] = 1 + balancer._rank
+        return balancer.own
+
     monkeypatch.setattr(LengthRule, "decide", decide)
+    monkeypatch.setattr(Balancer, "before_round", half_speed_on_rank_0)
     job = make_job(2)
     small, large = job.parallel(lambda kv: Script(kv, 2 + 4 * kv.rank, every="auto", balance=balance).train())
     seen = counts(small.seen.values(), large.seen.values())
     assert len(seen) == SIZE and min(seen.values()) >= 2
     assert small.local.steps == large.local.steps and small.net.bias == large.net.bias
-    if not balance:  # with it, the job ends only after a round, however long that is
+    if balance:  # the job ends only with a round's result, so it may overshoot by that round and its delay
+        assert seen.total() <= 2 * SIZE + (2 + 6) * (max(lengths) * 4 // 3 + 1)
+    else:
+        assert min(seen.values()) == 2
         assert small.rates == pytest.approx(large.rates, abs=1 / 170), "a step of the shorter schedule"
         assert seen.total() < 2.3 * SIZE
 
