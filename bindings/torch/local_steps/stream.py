@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 import zlib
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ from typing import Any, cast
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.samples import Samples
-from kvstore.bindings.torch.local_steps.stream_checks import check_stream
+from kvstore.bindings.torch.local_steps.stream_checks import check_stream, files_mixed
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.ledger import SHARDS
 from kvstore.local_steps.sampling.order import shuffled
@@ -25,8 +26,8 @@ from torch.utils.data import DataLoader, IterableDataset
 
 log = logging.getLogger("kvstore")
 
-MAX_OPEN_SHARDS = 4
-"""Each may hold a connection and a shuffle buffer."""
+SPARE_OPEN_SHARDS = 3
+"""So many stay open besides those that are being read. Each may hold a connection and a shuffle buffer."""
 _END = object()
 
 
@@ -41,6 +42,7 @@ class Stream:
 
     Attributes:
         size, seed: identify the data in the ledger. `seed` also covers the order that the dataset itself has.
+        width: how many shards to read at a time, to mix as many files as the dataset's own shuffle would.
         keeps_uncounted: whether samples stay in memory until a round has counted them. A late worker reads them again.
             If it had to reopen their shard for that, it could be late for every further round.
     """
@@ -50,6 +52,8 @@ class Stream:
         order = check_stream(dataset)
         self.size = ShardCount(dataset.num_shards)
         self.seed = zlib.crc32(f"{seed} {order}".encode())
+        files_per_shard = max(self.size // SHARDS, 1)  # the dataset mixes these itself
+        self.width = math.ceil(files_mixed(dataset) / files_per_shard)
         self.keeps_uncounted = keeps_uncounted
         self._dataset, self._shard_seed = dataset, seed
         self._open: dict[tuple[int, int], _OpenShard] = {}
@@ -71,7 +75,7 @@ class Stream:
         self._items[sample] = item
         opened.offset = offset + 1
         self._open[shard, epoch] = opened
-        if len(self._open) > MAX_OPEN_SHARDS:
+        if len(self._open) > self.width + SPARE_OPEN_SHARDS:
             del self._open[next(iter(self._open))]
         return True
 
@@ -137,7 +141,7 @@ class StreamSamples(Samples):
 
     def _draw_until(self, count: int) -> None:
         padding = self._reader.padding
-        self._reader.read_until(count, self._stream.exists)
+        self._reader.read_until(count, self._stream.exists, self._stream.width)
         if self._reader.padding != padding and not self._warned_of_padding and self._replica.position == 0:
             self._warned_of_padding = True
             log.warning(

@@ -1,10 +1,12 @@
-"""Whether the shards of a stream partition its data, and are the same in all processes.
+"""Whether the shards of a stream partition its data, keep its mixture, and are the same in all processes.
 
 `datasets` has no public view of the operations on an `IterableDataset`, so its chain of iterables is inspected.
 """
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,7 +22,11 @@ _REFUSED = {
     "RepeatExamplesIterable": "repeat, which would repeat each shard: remove it, since the job repeats the data",
     "StepExamplesIterable": _BY_NODE,
 }
-_WHOLE_SOURCES = "all_exhausted_without_replacement"
+_INTERLEAVED = (
+    "interleave_datasets, whose proportions would be lost when each shard is read to its end: use "
+    "concatenate_datasets([...]).shuffle(seed=...), and list a source several times to give it more weight. Or leave "
+    "share_data out, and give each machine a seed of its own"
+)
 
 
 def check_stream(dataset: Any) -> str:
@@ -42,12 +48,36 @@ def check_stream(dataset: Any) -> str:
     for iterable in _chain(getattr(dataset, "_ex_iterable", None)):
         _check_operation(iterable)
         order += _order_of(iterable)
+    if _interleaves_sources(dataset):
+        raise _refusal(_INTERLEAVED)
     part = dataset.shard(count, 0)
     if part is dataset or not isinstance(part, Iterable):
         raise _refusal(
             "a method `shard` that returns no new iterable: return the shard, and leave the dataset unchanged"
         )
     return " ".join(order)
+
+
+def files_mixed(dataset: Any) -> int:
+    """Return how many files the dataset's `shuffle` reads at a time; 1 if it has none."""
+    chain = _chain(getattr(dataset, "_ex_iterable", None))
+    return max((getattr(iterable, "max_input_shards", 1) for iterable in chain), default=1)
+
+
+def _interleaves_sources(dataset: Any) -> bool:
+    chain = list(_chain(getattr(dataset, "_ex_iterable", None)))
+    interleaving = [iterable for iterable in chain if hasattr(iterable, "stopping_strategy")]
+    if interleaving and _shuffle_groups_files():
+        shuffled = [iterable.ex_iterable for iterable in chain if hasattr(iterable, "buffer_size")]
+        return any(iterable not in shuffled or hasattr(iterable, "probabilities") for iterable in interleaving)
+    return bool(interleaving)
+
+
+def _shuffle_groups_files() -> bool:
+    """Whether `shuffle` interleaves the files of each shard with the class of `interleave_datasets`, as in 5.0."""
+    module = sys.modules["datasets.iterable_dataset"]
+    mixes_files = "max_buffer_input_shards" in inspect.signature(module.IterableDataset.shuffle).parameters
+    return mixes_files and not hasattr(module, "InterleavedShardsExamplesIterable")
 
 
 def _chain(iterable: Any) -> Iterator[Any]:
@@ -64,12 +94,6 @@ def _check_operation(iterable: Any) -> None:
         raise _refusal(_REFUSED[type(iterable).__name__])
     if getattr(iterable, "with_indices", False):
         raise _refusal("map or filter with with_indices=True, whose indices would restart in each shard: use a column")
-    strategy = getattr(iterable, "stopping_strategy", _WHOLE_SOURCES)
-    if strategy != _WHOLE_SOURCES:
-        raise _refusal(
-            f"interleave_datasets with stopping_strategy={strategy!r}, which would drop or repeat samples in each "
-            f"shard: pass stopping_strategy={_WHOLE_SOURCES!r}"
-        )
 
 
 def _order_of(iterable: Any) -> list[str]:

@@ -8,6 +8,7 @@ differ: they count shards instead of samples.
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
@@ -39,6 +40,12 @@ class StreamLedger(Ledger, frozen=True):
         """The fraction is that of the shards which are complete in the current epoch."""
         epoch = self.epoch
         return epoch + sum(cursor // LENGTH > epoch for cursor in self.cursors) / len(self.cursors)
+
+    def even_share(self, epoch: int) -> int:
+        """Return how many of the shards that have not completed this epoch fall to each rank that is reading."""
+        incomplete = sum(cursor // LENGTH <= epoch for cursor in self.cursors)
+        reading = {owner for owner, cursor in zip(self.owners, self.cursors, strict=True) if cursor % LENGTH}
+        return math.ceil(incomplete / max(len(reading), 1))
 
     def _deal(self, free: Sequence[int], speeds: Mapping[int, int]) -> list[int]:
         return _Dealer(self, free, speeds).deal()
@@ -103,35 +110,35 @@ class StreamReader(Reader):
     Attributes:
         ends: the cursors at which it has found a shard to end, until the ledger has passed them.
         ended: how many shards have ended since its last row.
-        last: the shard of its last draw. It completes that one first, because opening another in the middle is slow.
+        mixed: the shards that it alternates between. It keeps them and completes them first, because opening another
+            in the middle is slow. They are chosen again whenever `current` is None. Saved state may lack them.
         padding: the next sample to draw while it has only empty shards. Its cursor is negative, so it never counts.
     """
 
     ledger: StreamLedger
     ends: set[Sample] = set()  # noqa: RUF012  # msgspec copies it
     ended: int = 0
-    last: int | None = None
+    mixed: list[int] = []  # noqa: RUF012
     padding: Sample | None = None
 
-    def read_until(self, count: int, exists: Callable[[Sample], bool]) -> None:
+    def read_until(self, count: int, exists: Callable[[Sample], bool], width: int = 1) -> None:
         """Draw until `drawn` has so many samples. `exists` is False at a shard's end, and is asked in reading order.
 
-        Raises ConfigError if all shards are empty.
+        It alternates between up to `width` shards. Raises ConfigError if all shards are empty.
         """
         while len(self.drawn) < count:
             if not self.next:
                 self.drawn.append(self._pad(exists))
                 continue
-            if self.current is None:
-                self.current = min(self.next, key=self._urgency)
-            shard = self.current
+            if self.current is None or not self.mixed:
+                self.mixed = self._shards_to_mix(width)
+            shard = self.current = self._pick()
             sample = shard, self.next[shard]
             if sample in self.skip:
                 self.next[shard] += 1
             elif sample not in self.ends and exists(sample):
                 self.drawn.append(sample)
                 self.next[shard] += 1
-                self.last = shard
             else:
                 self._end(shard)
 
@@ -145,13 +152,30 @@ class StreamReader(Reader):
         self.ends = {(shard, cursor) for shard, cursor in self.ends if cursor >= ledger.cursors[shard]}
         self.next = {shard: cursor for shard, cursor in self.next.items() if cursor < EMPTY}
 
+    def _shards_to_mix(self, width: int) -> list[int]:
+        """Return the most urgent shards of one epoch. No other rank can take them, so their number is limited."""
+        by_urgency = sorted(self.next, key=self._urgency)
+        epoch = self.next[by_urgency[0]] // LENGTH
+        width = min(width, self.ledger.even_share(epoch))
+        if epoch > self.ledger.epoch:  # it has to offer shards in exchange for the unread ones of absent ranks
+            width = min(width, math.ceil(len(by_urgency) / 2))
+        return [shard for shard in by_urgency[:width] if self.next[shard] // LENGTH == epoch]
+
+    def _pick(self) -> int:
+        """Not in turns: each process of a replica takes every n-th sample, and could get all from one shard."""
+        if len(self.mixed) == 1:
+            return self.mixed[0]
+        position = sum(self.next[shard] for shard in self.mixed)
+        return random.Random(position).choice(self.mixed)
+
     def _end(self, shard: int) -> None:
         self.ends.add((shard, self.next[shard]))
         self._close_gap(shard)
         self.next[shard] = _after_end(self.next[shard])
         if self.next[shard] == EMPTY:
             del self.next[shard]
-        self.current = self.last = None
+        self.mixed.remove(shard)
+        self.current = None
         self.ended += 1
 
     def _pad(self, exists: Callable[[Sample], bool]) -> Sample:
@@ -166,16 +190,20 @@ class StreamReader(Reader):
         raise ConfigError("share_data: all shards of the stream are empty: check its files and filters")
 
     def _needed_in_flight(self, by_urgency: Sequence[int], share_in_flight: float) -> Sequence[int]:
+        mixed = [shard for shard in self.mixed if shard in self.next]
         if not share_in_flight:
-            return []
+            return mixed
         # The next shards may be short or empty, so it keeps at least half of those that are unread in this epoch.
         epoch = self.ledger.epoch
         unread = sum(cursor // LENGTH == epoch for cursor in self.next.values())
         needed = max(1 + math.ceil(share_in_flight * (self.ended + 1)), unread // 2)
         # Its shards may be the long ones, so others must be able to take one.
-        return by_urgency[: min(needed, len(by_urgency) - 1)]
+        return [*mixed, *by_urgency[: min(needed, len(by_urgency) - 1)]]
 
     def _may_keep_all(self) -> bool:
+        epoch = self.ledger.epoch
+        if len(self.mixed) > 1 and any(self.cursors[shard] // LENGTH == epoch for shard in self.next):
+            return True  # the shards of absent ranks are no more urgent than its own
         return len(self.next) <= sum(cursor < EMPTY for cursor in self.cursors) // self.ledger.workers
 
     def _close_gap(self, shard: int) -> None:
@@ -185,9 +213,10 @@ class StreamReader(Reader):
             super()._close_gap(shard)
 
     def _urgency(self, shard: int) -> tuple[int, int, int]:
-        if shard == self.last:
-            return self.next[shard] // LENGTH, -LENGTH, shard
-        return super()._urgency(shard)
+        epoch, order, _ = super()._urgency(shard)
+        if shard in self.mixed:
+            order -= LENGTH
+        return epoch, order, shard
 
 
 def _after_end(cursor: int) -> int:

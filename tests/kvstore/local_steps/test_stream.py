@@ -18,7 +18,8 @@ from kvstore.local_steps.settings import Timing
 class Job:
     """`counted` has the samples of counted rounds as (epoch, shard, offset). Padding is in epoch -1."""
 
-    def __init__(self, lengths, slots, speeds, prefetch=0, in_flight=0):
+    def __init__(self, lengths, slots, speeds, prefetch=0, in_flight=0, width=1):
+        self.width = width
         self.lengths, self.speeds, self.prefetch, self.in_flight = lengths, dict(speeds), prefetch, in_flight
         self.ledger = StreamLedger.new(len(lengths), 0, slots).dealt_by(speeds)
         self.readers = {rank: StreamReader.new(self.ledger, rank) for rank in speeds}
@@ -35,7 +36,7 @@ class Job:
             return offset < self.lengths[shard]
 
         reader = self.readers[rank]
-        reader.read_until(count + self.prefetch, exists)
+        reader.read_until(count + self.prefetch, exists, self.width)
         self.uncounted[rank] += [(cursor // LENGTH, shard, cursor % LENGTH) for shard, cursor in reader.drawn[:count]]
         reader.train(count)
 
@@ -85,10 +86,11 @@ class Job:
 @pytest.mark.parametrize(
     ("prefetch", "in_flight", "faults"), [(0, 0, True), (0, 2, True), (6, 0, False), (6, 2, False)]
 )
-def test_every_sample_counts_once_in_each_epoch(seed, prefetch, in_flight, faults):
+@pytest.mark.parametrize("width", [1, 10])
+def test_every_sample_counts_once_in_each_epoch(seed, prefetch, in_flight, faults, width):
     rng = random.Random(seed)
     lengths = [rng.choice([0, 1, 7, 16, 50, 200]) for _ in range(rng.randrange(24, 60))]
-    job = Job(lengths, 6, {0: 4, 1: 16, 2: 8}, prefetch, in_flight)
+    job = Job(lengths, 6, {0: 4, 1: 16, 2: 8}, prefetch, in_flight, width)
 
     def disturbed_round():
         job.round(rng.sample(sorted(job.readers), faults and len(job.readers) > 1 and rng.random() < 0.3))
@@ -123,6 +125,34 @@ def test_replicas_of_different_speeds_repeat_nothing_until_the_last_shards_are_t
     assert job.skipped == 0
 
 
+@pytest.mark.parametrize(("prefetch", "in_flight"), [(0, 0), (30, 0), (0, 20), (30, 20)])
+@pytest.mark.parametrize(("shards", "slots", "mixed"), [(4, 2, 2), (16, 2, 8), (16, 4, 6), (64, 4, 10)])
+def test_mixed_shards_stay_with_their_reader(shards, slots, mixed, prefetch, in_flight):
+    job = Job([1000] * shards, slots, {0: 40, 1: 40}, prefetch, in_flight, width=10)
+    for _ in range(20):
+        job.round()
+    assert Counter(rank for rank, _, _ in job.positions) == {0: mixed, 1: mixed}
+    assert job.skipped == 0
+
+
+@pytest.mark.parametrize(("prefetch", "in_flight"), [(0, 0), (30, 0), (30, 4)])
+def test_a_fast_joiner_takes_over_mixed_shards(prefetch, in_flight):
+    """Otherwise it would read its own several times until the epoch ends."""
+    job = Job([400] * 12, 2, {0: 16}, prefetch, in_flight, width=10)
+    job.round()
+    job.join(1, 48)
+    assert job.run(1).repeated == 0
+    assert job.counted.total() < 1.25 * 12 * 400
+
+
+def test_a_job_that_has_read_one_shard_at_a_time_continues_by_mixing():
+    job = Job([100] * 16, 3, {0: 16, 1: 8}, prefetch=4)
+    for _ in range(10):
+        job.round()
+    job.width = 10
+    assert job.run(2).repeated == 0
+
+
 def test_only_the_shard_of_a_lost_worker_is_opened_in_the_middle():
     job = Job([400] * 12, 3, {0: 16, 1: 4, 2: 8})
     for _ in range(10):
@@ -135,8 +165,9 @@ def test_only_the_shard_of_a_lost_worker_is_opened_in_the_middle():
 
 @pytest.mark.parametrize("in_flight", [0, 2])
 @pytest.mark.parametrize("lengths", [[1] * 8, [3, 0, 0, 0, 0, 0, 0, 90], [0] * 7 + [5]])
-def test_a_stream_smaller_than_a_round_is_read_whole(lengths, in_flight):
-    assert Job(lengths, 4, {0: 8, 2: 8}, 3, in_flight).run(5).repeated == 0
+@pytest.mark.parametrize("width", [1, 10])
+def test_a_stream_smaller_than_a_round_is_read_whole(lengths, in_flight, width):
+    assert Job(lengths, 4, {0: 8, 2: 8}, 3, in_flight, width).run(5).repeated == 0
 
 
 def test_a_replica_with_only_empty_shards_pads_for_one_round():
@@ -183,11 +214,17 @@ def test_format_3_of_the_saved_state_is_read():
     state = f'{{"format":3,"ledger":{ledger},"reader":{{"ledger":{ledger},{reader}}}}}'
     piggyback = LedgerPiggyback(kvstore.create("device"), ShardCount(4), 7, Schedule(Timing(10), 0, 1, 0.0))
     piggyback.load_state(state)
-    assert piggyback.state(False) == state
+    assert piggyback.state(False) == state.replace('"last":2', '"mixed":[]')
     piggyback.reader.read_until(4, lambda sample: sample != (2, 2))
     assert piggyback.reader.drawn == [(1, 2), (2, 0), (2, 1), (0, LENGTH)]
     piggyback.reader.train(4)
     assert piggyback.reader.cursors == [LENGTH + 1, LENGTH, LENGTH, EMPTY]
+
+    for saved in (state, state.replace('"last":2', '"mixed":[2]')):
+        piggyback.load_state(saved)
+        piggyback.reader.read_until(12, lambda sample: sample[1] % LENGTH < 3, width=10)
+        assert piggyback.reader.drawn[:4] == [(1, 2), (2, 0), (2, 1), (2, 2)]
+        assert len(set(piggyback.reader.drawn)) == 12
 
 
 def test_the_state_of_a_dataset_with_as_many_samples_is_not_taken_for_a_stream_s(caplog):

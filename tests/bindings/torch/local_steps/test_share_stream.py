@@ -199,8 +199,20 @@ def from_files(folder):
     return datasets.load_dataset("json", data_files=files, split="train", streaming=True, cache_dir=str(folder))
 
 
-def mixed(strategy):
-    return datasets.interleave_datasets([plain([0, 2]), plain([3, 5, 6])], [0.3, 0.7], 0, stopping_strategy=strategy)
+def mixed(strategy, weights=(0.3, 0.7)):
+    return datasets.interleave_datasets([plain([0, 2]), plain([3, 5, 6])], weights, 0, stopping_strategy=strategy)
+
+
+@pytest.mark.parametrize(("options", "files"), [({}, 10), ({"max_buffer_input_shards": 3}, 3), (None, 1)])
+def test_a_batch_draws_on_as_many_files_as_without_sharing(options, files):
+    read = []
+    stream = datasets.Dataset.from_dict({"id": range(3200)}).to_iterable_dataset(16)
+    if options is not None:
+        stream = stream.shuffle(seed=0, buffer_size=10, **options)
+    script = alone(stream.map(lambda row: read.append(row) or row), batch_size=20, steps=10).train()
+    assert len({one // 200 for one in script.ids()}) == files
+    assert all(len({one // 200 for one in batch}) > files / 2 for batch in script.seen.values())
+    assert len(read) == 200, "no shard is opened twice"
 
 
 @pytest.mark.parametrize(
@@ -209,12 +221,12 @@ def mixed(strategy):
         lambda _: plain().filter(lambda row: row["id"] % 3).map(lambda row: {"id": -row["id"]}),
         lambda _: plain().map(lambda rows: {"id": [*rows["id"], *(-1 - n for n in rows["id"])]}, batched=True),
         lambda _: datasets.concatenate_datasets([plain([0, 2]), plain([3])]).shuffle(seed=0),
-        lambda _: mixed("all_exhausted_without_replacement"),
+        lambda _: datasets.concatenate_datasets([plain([0, 2]), *[plain([3])] * 3]).shuffle(seed=0),
         lambda _: datasets.Dataset.from_dict({"id": range(50)}).to_iterable_dataset(7).with_format("torch"),
         lambda _: Numbers(range(300), 2, []),
         lambda folder: from_files(folder).shuffle(seed=0),
     ],
-    ids=["filter", "batched", "concatenate", "interleave", "table", "300 shards", "files"],
+    ids=["filter", "batched", "concatenate", "weighted", "table", "300 shards", "files"],
 )
 def test_an_epoch_has_the_samples_of_the_whole_stream(make, tmp_path):
     expected = Counter(int(row["id"]) for row in make(tmp_path))
@@ -251,8 +263,9 @@ def positioned():
         (lambda: plain().repeat(None), "uses repeat"),
         (lambda: split_dataset_by_node(plain(), 0, 2).map(dict), "split_dataset_by_node"),
         (lambda: plain().filter(lambda row, index: index > 9, with_indices=True), "with_indices"),
-        (lambda: mixed("first_exhausted"), "pass stopping_strategy='all_exhausted_without_replacement'"),
-        (lambda: mixed("all_exhausted").shuffle(seed=0), "stopping_strategy='all_exhausted',"),
+        (lambda: mixed("first_exhausted"), "interleave_datasets.*use concatenate_datasets"),
+        (lambda: mixed("all_exhausted_without_replacement"), "proportions would be lost"),
+        (lambda: mixed("all_exhausted_without_replacement", None).shuffle(seed=0), "proportions would be lost"),
         (positioned, "load_state_dict"),
     ],
 )
