@@ -28,6 +28,7 @@ from safetensors.torch import load
 import torch
 from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
 from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
+from kvstore.bindings.torch.paged import load_state_dict
 from kvstore.bindings.torch.parameters import (
     as_stored,
     has_elements,
@@ -115,7 +116,7 @@ def deserialize_into(stateful: Any, data: NDArray | bytes, source: str) -> None:
             if before != now:  # torch would load it, and fail only at the next step
                 raise ValueError(f"parameter {place} had shape {tuple(before)}, but now has {tuple(now)}")
         state = _Decoder(tensors, _TAGS[metadata["format"]], stateful).decode(plain)
-        stateful.load_state_dict(state if kind == "optimizer" else state["state"])
+        load_state_dict(stateful, state if kind == "optimizer" else state["state"])
         _match_single_shards(stateful)
         for group, settings in zip(_scheduled_groups(stateful), state.get("settings", ()), strict=True):
             group.update(settings)

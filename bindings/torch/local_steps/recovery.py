@@ -7,6 +7,7 @@ import logging
 import torch
 from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.paged import has_paged, reset_paged
 from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
 
 log = logging.getLogger("kvstore")
@@ -36,6 +37,8 @@ def recover(parameters: Parameters, optimizers: InnerOptimizers) -> None:
 def _reset_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:
     if isinstance(optimizer, torch.optim.Adagrad):  # creates its state in the constructor, the others in `step`
         optimizer.state[parameter]["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
+    elif has_paged(optimizer.state[parameter]):
+        reset_paged(optimizer.state[parameter])
     else:
         del optimizer.state[parameter]
 

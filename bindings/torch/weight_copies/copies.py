@@ -10,6 +10,7 @@ fits whatever weights it is loaded beside: those of a later round, or of another
 from __future__ import annotations
 
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -37,6 +38,9 @@ VERSION = 1
 """Of the entry `SAVED`: {'version': 1, 'entries': the names of copies in the state, 'weights': pairs of a parameter's
 name and value, 'copies': such pairs for the copies outside of the state, 'places': pairs of a parameter's name and
 the index of its master among the optimizer's parameters}."""
+MAX_REJECTIONS = 3
+"""An entry that has differed from the weights after so many steps is not read again, which would wait for the device
+or page it to the host. Once is not enough: the script may just have changed the weights."""
 
 
 @dataclass
@@ -44,6 +48,7 @@ class _Known:
     """What is known of one optimizer."""
 
     entries: set[str] = field(default_factory=set)
+    rejections: Counter[str] = field(default_factory=Counter)
     masters: dict[str, Tensor] = field(default_factory=dict)
     saved: Mapping[str, Any] | None = None
     """The entry `SAVED` of a state that was just loaded."""
@@ -74,6 +79,7 @@ class WeightCopies:
         """Owns the named tensors whose optimizer is unknown."""
         self._hooks: list[Any] = []
         self._is_loading = False
+        self._has_stepped_since_search = False
         self._before: dict[str, Tensor] = {}
         """Within `following`, the earlier values of the parameters that have copies."""
         self._initial = {
@@ -129,6 +135,7 @@ class WeightCopies:
         """Call it after each step of the model. Raises as `NamedCopies.check_entries`."""
         self.named.check_entries(self.optimizers, is_round)
         self._initial = {}
+        self._has_stepped_since_search = True
         for known in (self._no_optimizer, *self._known.values()):
             known.saved = None
             known.is_aligned = known.has_trained = True
@@ -218,11 +225,16 @@ class WeightCopies:
         """What is found stays known, because a copy need not round to its parameter at all times."""
         search = Search(self._parameters, self._initial)
         for optimizer, known in self._known.items():
-            known.entries |= search.entries(optimizer, known.entries)
+            rejected = {entry for entry, count in known.rejections.items() if count >= MAX_REJECTIONS}
+            found, differing = search.entries(optimizer, known.entries | rejected)
+            known.entries |= found
+            if self._has_stepped_since_search:
+                known.rejections.update(differing)
             # Masters that were equal, and so were paired by their order, may differ by now.
             masters = search.masters(optimizer)
             taken = set(map(id, masters.values()))
             known.masters = {name: one for name, one in known.masters.items() if id(one) not in taken} | masters
+        self._has_stepped_since_search = False
 
     def _copies(self) -> list[_Copy]:
         """Return each copy once. Its tensor is a view of this process's elements."""

@@ -72,8 +72,8 @@ class Search:
         self._earlier = earlier
         self._checksums: dict[str, int] = {}
 
-    def entries(self, optimizer: Any, known: set[str]) -> set[str]:
-        """Return entries of the optimizer's state that are copies. The values of `known` ones are not read.
+    def entries(self, optimizer: Any, known: set[str]) -> tuple[set[str], set[str]]:
+        """Return the state's entries that are copies, and those whose values differ. `known` ones are not read.
 
         A master is wider than its parameter, and rounds to it. Most elements decide for all, since a moment may equal
         one small parameter by chance, and the script may have clipped another.
@@ -95,7 +95,8 @@ class Search:
                 if as_stored(value).any():  # zeros say nothing: a new moment equals a new bias
                     wider[entry] += value.numel()
                     equal[entry] += value.numel() if self.rounds_to(value, name) else 0
-        return found | {entry for entry in wider if 2 * equal[entry] > wider[entry]}
+        found |= {entry for entry in wider if 2 * equal[entry] > wider[entry]}
+        return found, wider.keys() - found
 
     def masters(self, optimizer: Any) -> dict[str, Tensor]:
         """Return the optimizer's own parameters that are masters of the model's, by the names of those.
