@@ -26,7 +26,7 @@ import time
 from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -209,7 +209,7 @@ POSITIVE = click.IntRange(1)
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--model", default="EleutherAI/pythia-14m", help="A name on the Hugging Face Hub, or a folder.")
-@click.option("--text", type=click.File(encoding="utf-8", errors="replace"), help="Default: Debian's bible-kjv.")
+@click.option("--text", type=click.File("rb"), help="Default: Debian's bible-kjv.")
 @click.option("--workers", type=click.IntRange(3), default=3, help="At the start, and in the undisturbed run.")
 @click.option("--link", "profile", type=click.Choice(list(PROFILES)), default="home", help="Each worker's link.")
 @click.option("--rounds", type=click.IntRange(FIRST_CHANGE + 1), default=19)
@@ -221,7 +221,7 @@ POSITIVE = click.IntRange(1)
 @click.option("--held-out", type=POSITIVE, default=64, help="Sequences to evaluate on.")
 @click.option("--dead-after", type=click.FloatRange(2), default=4.0, help="KVSTORE_DEAD_AFTER, in seconds.")
 def main(
-    text: TextIO | None, rounds: int, change_every: int, sync_every: int, dead_after: float, **shared: Any
+    text: BinaryIO | None, rounds: int, change_every: int, sync_every: int, dead_after: float, **shared: Any
 ) -> None:
     if os.geteuid() != 0:
         raise click.ClickException("network namespaces need root")

@@ -16,7 +16,7 @@ import sys
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from typing import TextIO
+from typing import BinaryIO
 
 import click
 
@@ -67,10 +67,10 @@ def measure(plan: Plan, folder: Path) -> tuple[float, int]:
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.argument("loops", nargs=-1, type=click.Choice(LOOPS))
 @click.option("--model", default="EleutherAI/pythia-14m", help="A name on the Hugging Face Hub, or a folder.")
-@click.option("--text", type=click.File(encoding="utf-8", errors="replace"), help="Default: Debian's bible-kjv.")
+@click.option("--text", type=click.File("rb"), help="Default: Debian's bible-kjv.")
 @click.option("--link", type=click.Choice(list(PROFILES)), default="home", help="Each machine's link.")
 @click.option("--epochs", type=click.IntRange(2), default=2)
-def main(loops: tuple[str, ...], model: str, text: TextIO | None, link: str, epochs: int) -> None:
+def main(loops: tuple[str, ...], model: str, text: BinaryIO | None, link: str, epochs: int) -> None:
     if os.geteuid():
         raise click.UsageError("only root can make the machines' namespaces")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the machines are removed

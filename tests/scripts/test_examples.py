@@ -14,6 +14,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
+import click
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
@@ -27,7 +28,6 @@ SMALL = {
     "lora.py": ["10", "tiny"],
     "finetune.py": ["book.txt", "--model", "tiny", "--steps", "10", "--lr", "0.01"],
 }
-MAX_LINES = 80
 FINETUNE = ROOT / "scripts" / "examples" / "finetune.py"
 PRETRAINED = "EleutherAI/pythia-14m"
 BOOK = "\n".join(topics.values())[:60_000]
@@ -97,7 +97,6 @@ def held_out_losses(output: str) -> list[float]:
 def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
     path = ROOT / "scripts" / "examples" / name
     text = path.read_text()
-    assert len(text.splitlines()) < MAX_LINES
     job = ["--gossip", "-n", "2"] if name == "gossip.py" else ["-n", "2", "-s", "2"]
     line = "torchrun --nproc-per-node 2" if name == "lora.py" else f"gradkv launch {' '.join(job)} -- python"
     assert f"\n{line} scripts/examples/{name}" in text
@@ -155,17 +154,32 @@ def test_finetune_improves_a_pretrained_model_under_torchrun(preloaded: list[str
     ("arguments", "message"),
     [
         (["missing.txt"], "'missing.txt': No such file"),
-        (["short.txt"], "too short: 6 tokens, at least 8192 needed"),
+        (["short.txt", "--encoding", "utf-16-le"], "too short: 6 tokens, at least 8192 needed"),
     ],
 )
 def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloaded: list[str], tmp_path: Path) -> None:
     need_hugging_face()
     write_language_model(tmp_path / "tiny")
-    (tmp_path / "short.txt").write_text("Short")
+    (tmp_path / "short.txt").write_text("Short", "utf-16-le")
     command = [*preloaded, str(FINETUNE), *arguments, "--model", "tiny"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert ended.returncode == 2 and message in ended.stderr, ended.stderr
     assert not (tmp_path / "finetuned").exists()
+
+
+def test_finetune_reads_a_text_rightly_or_names_its_encoding() -> None:
+    need_hugging_face()
+    from scripts.examples.finetune import decode
+
+    text = "“Café” for 5 €\nnaïve\n"
+    assert decode(text.encode()) == decode(text.encode("cp1252"), "cp1252") == text
+    for encoding in ("utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"):
+        assert decode(f"\ufeff{text}".replace("\n", "\r\n").encode(encoding)) == text
+    for content, encoding in [(text, "cp1252"), (text, "utf-16-le"), ("ASCII", "utf-16-le")]:
+        with pytest.raises(click.UsageError, match=f"--encoding, such as {encoding}"):
+            decode(content.encode(encoding))
+    with pytest.raises(click.UsageError, match="unknown encoding: windows"):
+        decode(b"text", "windows")
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 import msgspec
@@ -49,10 +49,11 @@ from scripts.bench.finetune.results import (
 from scripts.bench.network import PROFILES, Link
 
 
-def read_text(file: TextIO | None) -> str:
+def read_text(file: BinaryIO | None) -> str:
     from scripts.accuracy.language import bible
+    from scripts.examples.finetune import decode
 
-    return file.read() if file else bible()
+    return decode(file.read()) if file else bible()
 
 
 def saved_results(folder: Path) -> Results:
@@ -110,7 +111,7 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--model", default="EleutherAI/pythia-14m", help="A name on the Hugging Face Hub, or a folder.")
-@click.option("--text", type=click.File(encoding="utf-8", errors="replace"), help="Default: Debian's bible-kjv.")
+@click.option("--text", type=click.File("rb"), help="Default: Debian's bible-kjv.")
 @click.option("--workers", type=click.IntRange(2), default=2)
 @click.option("--link", "profile", type=click.Choice(list(PROFILES)), default="ocean", help="Each worker's link.")
 @click.option("--rate", type=ABOVE_ZERO, help="Mbit/s each way, in place of the link's own rates.")
@@ -131,7 +132,7 @@ ABOVE_ZERO = click.FloatRange(0, min_open=True)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default="finetune-results")
 @click.option("--report", is_flag=True, help="Run nothing; rebuild the table and the plot from the results in --out.")
 def main(
-    text: TextIO | None, eval_every: int, sync_every: str, torchft_sync_every: int, powersgd_rank: int,
+    text: BinaryIO | None, eval_every: int, sync_every: str, torchft_sync_every: int, powersgd_rank: int,
     only: tuple[str, ...], seeds: tuple[int, ...], out: Path, report: bool, curves: bool, timed_steps: int,
     time_limit: float, **shared: Any,
 ) -> None:  # fmt: skip

@@ -18,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, BinaryIO
 
 import click
 
@@ -79,7 +79,7 @@ def measure(job: dict[str, Any], rate: float, latency: float, folder: Path) -> d
 
 @click.command(help=__doc__, context_settings={"show_default": True})
 @click.option("--model", default="EleutherAI/pythia-14m", help="A name on the Hugging Face Hub, or a folder.")
-@click.option("--text", type=click.File(encoding="utf-8", errors="replace"), help="Default: Debian's bible-kjv.")
+@click.option("--text", type=click.File("rb"), help="Default: Debian's bible-kjv.")
 @click.option("--rate", type=click.FloatRange(0, min_open=True), default=20.0, help="Mbit/s of each link, each way.")
 @click.option("--latency", type=click.FloatRange(0), default=50.0, help="Milliseconds of a round trip.")
 @click.option("--steps", type=click.IntRange(2), default=300)
@@ -90,7 +90,7 @@ def measure(job: dict[str, Any], rate: float, latency: float, folder: Path) -> d
 @click.option("--sync-every", type=POSITIVE, default=100, help="Steps between rounds.")
 @click.option("--delay", type=click.IntRange(0), default=0, help="Steps for which a round overlaps with training.")
 @click.option("--timeout", type=POSITIVE, default=120, help="Seconds that start-up, a step or the exit may take.")
-def main(text: TextIO | None, latency: float, sync_every: int, delay: int, timeout: int, **shared: Any) -> None:
+def main(text: BinaryIO | None, latency: float, sync_every: int, delay: int, timeout: int, **shared: Any) -> None:
     if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
         raise click.ClickException("network namespaces need root, and the programs ip and tc: apt install iproute2")
     for ending in ENDINGS:
