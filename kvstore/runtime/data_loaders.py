@@ -1,45 +1,82 @@
 """Lets the forked workers of PyTorch's `DataLoader` outlive a SIGTERM that goes to all processes of a job.
 
 A checkpoint may need one or two more steps, and so their batches. PyTorch installs its handler in C as such a worker
-starts, and has no public way to change that.
+starts, and has no public way to change that. Ours replaces it: after SIGTERM, the worker ends when its parent exits, or
+after `patience` seconds. The signal is neither blocked nor ignored, which the dataset's child processes would inherit.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import sys
 import threading
 import time
+from functools import partial
 
 _MODULE, _FUNCTION = "torch.utils.data._utils.signal_handling", "_set_worker_signal_handlers"
 _POLL = 0.05
+_is_exiting: dict[int, mmap.mmap] = {}
+"""By pid, a byte that the process shares with its forked children."""
 
 
 def outlive_parent_if_loader(patience: float) -> None:
     """Call it in a process that was just forked. It changes nothing unless that becomes a worker of a `DataLoader`."""
-    module = sys.modules.get(_MODULE)
+    module, parent = sys.modules.get(_MODULE), os.getppid()
     set_handlers = getattr(module, _FUNCTION, None)
-    if set_handlers is None or not hasattr(signal, "sigwaitinfo"):
+    if set_handlers is None or parent not in _is_exiting:
         return
 
-    def set_handlers_and_wait() -> None:
+    def set_handlers_and_ours() -> None:
         set_handlers()
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # only `sigwaitinfo` tells who has sent it
-        threading.Thread(target=_wait_for_sigterm, args=(os.getppid(), patience), daemon=True).start()
+        if os.getppid() == parent:  # and not in a later descendant
+            _install_handler(parent, patience)
 
-    setattr(module, _FUNCTION, set_handlers_and_wait)
+    setattr(module, _FUNCTION, set_handlers_and_ours)
 
 
-def _wait_for_sigterm(parent: int, patience: float) -> None:
-    sender = signal.sigwaitinfo([signal.SIGTERM]).si_pid
+def _install_handler(parent: int, patience: float) -> None:
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+
+    def handle(number: int, frame: object) -> None:
+        os.write(writer, bytes([number]))  # an event loop of the dataset may have taken the wakeup descriptor
+
+    signal.signal(signal.SIGTERM, handle)
+    signal.siginterrupt(signal.SIGTERM, False)
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)  # a dataset that hangs in C never runs `handle`
+    threading.Thread(target=_end_after_sigterm, args=(reader, parent, patience), daemon=True).start()
+
+    # A forked child inherits the handler, so its signal has to wait until that is removed.
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+    def remove_handler() -> None:
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            signal.set_wakeup_fd(-1)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=remove_handler)
+
+
+def _end_after_sigterm(signals: int, parent: int, patience: float) -> None:
+    while signal.SIGTERM not in os.read(signals, 4096):
+        pass
     deadline = time.monotonic() + patience
-    while sender != parent:
-        if os.getppid() != parent or time.monotonic() >= deadline:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-            signal.raise_signal(signal.SIGTERM)
-            return
-        again = signal.sigtimedwait([signal.SIGTERM], _POLL)
-        if again is not None:
-            sender = again.si_pid
-    os._exit(0)  # as in PyTorch's handler: the loader itself ends its worker
+    while os.getppid() == parent and not _is_exiting[parent][0] and time.monotonic() < deadline:
+        time.sleep(_POLL)
+    os._exit(0)  # as PyTorch's handler does when the loader itself ends its worker
+
+
+def _share_exit() -> None:
+    """At exit, `multiprocessing` runs its finalizers, then terminates the loaders' workers and waits for them."""
+    if _MODULE in sys.modules and os.getpid() not in _is_exiting:
+        from multiprocessing.util import Finalize  # PyTorch has imported it
+
+        flag = _is_exiting[os.getpid()] = mmap.mmap(-1, 1)
+        Finalize(None, flag.write_byte, args=(1,), exitpriority=0)
+
+
+os.register_at_fork(before=_share_exit)

@@ -73,6 +73,27 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])); watch.close()
 """,
         0, f"{KILLED}\n",
     ),
+    "a loader's worker outlives the signal until its parent exits, and its own children do not": (
+        """
+import multiprocessing, subprocess, types, warnings; warnings.simplefilter("ignore")
+from kvstore.runtime import data_loaders
+torch = sys.modules[data_loaders._MODULE] = types.SimpleNamespace(_set_worker_signal_handlers=lambda: None)
+termination.PATIENCE = 100
+ours, theirs = multiprocessing.Pipe()
+
+def load():
+    torch._set_worker_signal_handlers(); terminate()
+    decoder = subprocess.Popen(["sleep", "10"]); decoder.terminate()
+    if not (child := os.fork()):
+        threading.Event().wait(10); os._exit(0)
+    os.kill(child, signal.SIGTERM)
+    theirs.send([decoder.wait(), os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])]); threading.Event().wait(100)
+
+termination.Watch(save)
+multiprocessing.get_context("fork").Process(target=load, daemon=True).start(); theirs.close(); print(*ours.recv())
+""",
+        0, f"{KILLED} {KILLED}\n",
+    ),
 }  # fmt: skip
 
 
