@@ -32,7 +32,7 @@ from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, Phase,
 from kvstore.shared_types import MUST_RESTART, Failure, Role
 
 ROSTER_EVERY = 1.0
-"""Seconds between requests for the roster, while a job is elastic or its worker 0 may need a checkpoint."""
+"""Seconds between requests for the roster, while a job is elastic, may never start, or has a checkpoint to send."""
 ROSTER_TIMEOUT = 3.0
 """Seconds for the scheduler to answer such a request; longer than it takes to exit."""
 HANDOVER = 0.5
@@ -171,6 +171,9 @@ class EventLoop:
             self._on_exit(exit, now)
         if self._gateway is not None:
             self._poll_remote_workers(self._gateway, now)
+        if supervision.may_never_start and now >= self._roster_due:
+            supervision.update_roster(self._ask_status())
+            self._roster_due = time.monotonic() + ROSTER_EVERY
         self._perform(supervision.tick(now))
 
     def _local_exits(self) -> list[Exit]:
@@ -223,7 +226,9 @@ class EventLoop:
         if exit.is_withdrawal:
             return False
         # The worker may have left the job, or may never have been in it.
-        return exit.code != 0 or exit.is_remote or self._plan.is_elastic
+        if exit.code != 0 or exit.is_remote or self._plan.is_elastic:
+            return True
+        return not (self._supervision.roster.has_started or self._supervision.is_stopped)
 
     def _take_signals(self) -> None:
         signals = self._resources.signals
@@ -296,8 +301,8 @@ class EventLoop:
                     self._remote.restart(exit)
                 case Restart(exit):
                     self._start(exit.process)
-                case Dismiss(exit):
-                    self._remote.dismiss(exit)
+                case Dismiss(exit, text):
+                    self._remote.dismiss(exit, text)
                     if self._ssh is not None:
                         self._perform(self._ssh.dismissed(supervision, exit, time.monotonic()))
 

@@ -113,7 +113,10 @@ def launch(options: Mapping[str, Any]) -> int:
     code = run(plan)
     if code and plan.checkpoint_dir:
         found, directory = _latest_round(plan.checkpoint_dir), plan.checkpoint_dir
-        _say(f"--resume {directory} resumes from round {found}" if found else f"{directory} has no checkpoint yet")
+        if found:
+            _say(f"{directory} has a checkpoint: the next launch with this directory resumes from round {found}")
+        else:
+            _say(f"{directory} has no checkpoint yet")
     return code
 
 

@@ -29,7 +29,7 @@ from kvstore.shared_types import Role
 
 SILENT = 5.0  # seconds without a heartbeat after which an outage is shown
 NO_PLACE = "the job has all its workers; waiting to replace one that fails or sends no heartbeat for {:g} s"
-NO_SLOT = "the job has its maximum of {} workers; waiting as a spare until one leaves or is lost"
+NO_SLOT = "the job has its maximum of {} workers; waiting as a spare until a slot is free"
 AWAITS_RELAUNCH = "the launcher is being shut down; waiting for it to be started again. Ctrl-C ends the wait"
 TOO_LATE = "the training has finished without this worker"
 
@@ -83,6 +83,7 @@ class RemoteWorkers:
         by_node: all of them, by the id of the connection.
         files: path and size of the files that a remote worker 0 resumes from, until the job has started.
         expects_more: False if the launcher starts all remote workers itself, and will start no more.
+        over_ssh: the launcher itself starts the remote workers that the job begins with.
         reserved: the ranks of the workers that ssh is starting for the first time. No other `join` gets them.
     """
 
@@ -95,6 +96,7 @@ class RemoteWorkers:
         self.by_node: dict[str, RemoteWorker] = {}
         self.files: list[tuple[str, int]] = []
         self.expects_more = True
+        self.over_ssh = False
         self.reserved: set[int] = set()
         self._dead_after = dead_after
         self._machine = machine
@@ -295,12 +297,12 @@ class RemoteWorkers:
         if worker is not None and worker.rank == exit.process.rank:
             self._start(worker, f"{exit}; starting a replacement")
 
-    def dismiss(self, exit: Exit) -> None:
-        """Let the `join` of a worker that has exited exit too."""
+    def dismiss(self, exit: Exit, text: str = "") -> None:
+        """Let the `join` of a worker that has exited exit too, and show `text`."""
         worker = self.by_node.get(exit.node)
         if worker is None:
             return
-        last = structs.replace(worker.assignment, code=0)
+        last = structs.replace(worker.assignment, code=0, text=text)
         if exit.code != 0:
             last = structs.replace(last, text=f"{exit}; the job does not restart it")
         worker.release(last)

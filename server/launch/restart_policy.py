@@ -36,6 +36,7 @@ SAME_FAILURE = 3.0
 """Workers that failed up to so many seconds before a server or the scheduler have failed because of it."""
 ALL_LOST = "all workers were lost"
 NEEDS_STORE = "--max-workers is for scripts that create a store and use LocalSteps"
+NO_STORE = "without having used gradkv: a script takes part through LocalSteps, a callback or kvstore.create"
 TOO_FEW = "too few workers were left, and none joined in time"
 
 
@@ -127,6 +128,14 @@ class RestartPolicy:
             return self.restarts_left < self._plan.restarts
         return state != SlotState.VACANT
 
+    def had_no_store(self, exit: Exit, roster: RosterView) -> bool:
+        """Return whether a worker's command has succeeded, and the scheduler is known never to have admitted it."""
+        rank = exit.process.rank
+        if exit.process.role is not Role.WORKER or exit.code != 0 or self.took_part(rank, roster):
+            return False
+        slot = roster.workers(SlotState.VACANT).get(rank)
+        return slot is None or not slot.pid  # the slot of a worker that has left early is vacant too
+
     def stop(self, exit: Exit, reason: str, advice: str = "") -> StopJob:
         """Return the decision to stop the job because of this exit."""
         grace = self._plan.grace
@@ -140,6 +149,8 @@ class RestartPolicy:
         if exit.code == MUST_RESTART:
             if job.worker_0_vacated:  # leaving uses no restart
                 return RestartJob("worker 0 left before the first round")
+            if self._plan.is_elastic:  # as when worker 0 refuses the checkpoint
+                return self._service_lost(exit, job, "a worker that the job needs has failed: see its output")
             return self._service_lost(exit, job, "a lost worker cannot be replaced")
         if exit.code == 0:
             if not self._scheduler_gave_up(job.roster):
@@ -189,6 +200,8 @@ class RestartPolicy:
             return self._failed_to_start(exit, job.roster)
 
         halts_job = is_missed and self._halts_job(exit, job)
+        if plan.is_elastic and exit.is_remote and not halts_job and job.roster.failed_before_push(exit.process.rank):
+            return self._failed_to_start(exit, job.roster)  # for example, it was refused for its model or its data
         counts_as_failure = halts_job or not exit.is_remote
         if counts_as_failure:
             reason = _with_root_cause(str(exit), exit, job)
@@ -314,7 +327,8 @@ class RestartPolicy:
             if plan.checkpoint_dir:
                 return "; the job will resume from its last checkpoint when its workers are restarted"
             return ". With KVSTORE_CHECKPOINT_DIR=DIR, restarted workers resume from the last checkpoint"
-        if self._used_up():
+        failed_at_start = plan.is_elastic and exit.process.role is Role.SCHEDULER and exit.code == MUST_RESTART
+        if self._used_up() or failed_at_start:  # the latter would probably repeat
             return self._used_up()
         if scheduler_crashed:
             return ". With --max-restarts N, it is replaced while training continues"

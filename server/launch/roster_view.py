@@ -18,22 +18,26 @@ class RosterView:
     Attributes:
         slots: one for each worker and server; empty until the job is known to have started.
         awaits_start: the scheduler has just answered that the job has not started.
+        waiting: the workers that have created their store, and wait for that start.
         is_final: the scheduler sent it as it exited, because no worker is in the job any more.
     """
 
     slots: tuple[ProcessStatus, ...] = ()
     awaits_start: bool = False
+    waiting: tuple[int, ...] = ()
     is_final: bool = False
 
     def updated(self, status: Status | None) -> RosterView:
         """Return the view after the scheduler's answer, or after it has failed to answer (None)."""
         if status is None:
-            return replace(self, awaits_start=False)  # the job may have started since the last answer
-        if any(slot.state != SlotState.JOINING for slot in status.processes):
+            return replace(self, awaits_start=False, waiting=())  # the job may have started since the last answer
+        taken = [slot for slot in status.processes if slot.state != SlotState.VACANT]
+        if any(slot.state != SlotState.JOINING for slot in taken):
             return RosterView(tuple(status.processes), is_final=status.sequence == LAST)
         if self.has_started:
             return self  # the answer comes from a replacement scheduler, with which nobody has registered yet
-        return RosterView(awaits_start=True)
+        waiting = tuple(slot.rank for slot in taken if slot.role is Role.WORKER)
+        return RosterView(awaits_start=True, waiting=waiting)
 
     @property
     def has_started(self) -> bool:
@@ -47,6 +51,13 @@ class RosterView:
             if slot.role is Role.WORKER and slot.rank == rank:
                 return slot.state
         return None
+
+    def failed_before_push(self, rank: int) -> bool:
+        """Return whether a worker has reported an error of its own, and no push before that."""
+        slot = self.workers(SlotState.LOST).get(rank)
+        if slot is None or not slot.failed:
+            return False
+        return slot.report is None or slot.report.sent_bytes == 0
 
     def workers(self, state: SlotState) -> dict[int, ProcessStatus]:
         """Return the workers' slots that are in this state, by rank."""

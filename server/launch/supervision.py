@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from kvstore.config import ENVIRONMENT
 from kvstore.errors import listed_ranks
 from kvstore.network.messages import Exited, Status
 from kvstore.runtime.roster import SlotState
@@ -28,6 +29,7 @@ from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import (
     ALL_LOST,
+    NO_STORE,
     Continue,
     Decision,
     Replace,
@@ -76,9 +78,10 @@ class Restart:
 
 @dataclass(frozen=True)
 class Dismiss:
-    """Let the `join` of a remote worker that has exited exit too."""
+    """Let the `join` of a remote worker that has exited exit too, and show `text`."""
 
     exit: Exit
+    text: str = ""
 
 
 Action = Exited | Signal | Say | Restart | Dismiss  # `Exited` is sent to the scheduler
@@ -120,6 +123,7 @@ class Supervision:
         self.kills = False
         self._signals: set[int] = set()
         self._exits: list[Exit] = []  # of the processes that were not replaced
+        self._without_store: list[int] = []  # workers of this launcher whose commands ended before the job's start
         self._first_failure: tuple[str, int] | None = None  # verdict and exit code, of a job that continued
         self._deadline = math.inf  # of the current phase
         self._explain_at = math.inf
@@ -164,8 +168,15 @@ class Supervision:
             return actions  # without a tick, for which the job would seem to lack the process until it is `started`
         if took_part or exit.code != 0:  # see `finished_ranks`
             self._exits.append(exit)
+        remark = ""
+        if not self.is_stopped and self.policy.had_no_store(exit, self.roster):
+            if exit.is_remote and exit.ssh_rank is None:  # its user can start another `join`
+                remark = f"{process} exited {NO_STORE}"
+                actions.append(Say(remark))
+            elif not self.plan.is_elastic:
+                self._without_store.append(process.rank)
         if exit.is_remote and not self._needs_join(exit):
-            actions.append(Dismiss(exit))
+            actions.append(Dismiss(exit, remark))
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:
@@ -230,6 +241,8 @@ class Supervision:
 
     def tick(self, now: float) -> list[Action]:
         """Enter the next phase if the processes and the time allow."""
+        if self.may_never_start:
+            self._tick_without_store(now)
         if not self.alive:
             self._end()
         elif self.phase is Phase.STARTING:
@@ -252,6 +265,12 @@ class Supervision:
     def takes_workers(self) -> bool:
         """Whether a replacement worker can still join this job."""
         return self.phase is Phase.RUNNING and not self.roster.lost_servers and not self.roster.is_final
+
+    @property
+    def may_never_start(self) -> bool:
+        """Whether the start waits for a worker whose command has ended, and that nobody will start again."""
+        is_waiting = self.phase in (Phase.RUNNING, Phase.DRAINING) and not self.roster.has_started
+        return is_waiting and bool(self._without_store)
 
     @property
     def expects_relaunch(self) -> bool:
@@ -359,6 +378,20 @@ class Supervision:
             self._set_verdict(f"the scheduler did not start within {limit:g} s (KVSTORE_JOIN_TIMEOUT)", 1)
             self.is_stopped = True
             self._end()
+
+    def _tick_without_store(self, now: float) -> None:
+        """Commands that need no store run to their end and succeed. It is a failure if somebody waits for them."""
+        plan = self.plan
+        text = f"worker {listed_ranks(sorted(self._without_store))} exited {NO_STORE}"
+        may_start_with_fewer = plan.tolerates_lost_workers and bool(plan.env.get(ENVIRONMENT["resume"]))
+        workers_wait = bool(set(self.roster.waiting) - set(self._without_store)) and not may_start_with_fewer
+        only_joins_remain = plan.remote_workers > 0 and not self.remote.over_ssh and not self.local_workers
+        if len(self._without_store) == plan.workers:
+            self.closing_message = text
+            self._end()
+        elif workers_wait or only_joins_remain:
+            self._set_verdict(f"the job cannot start, because {text}", 1)
+            self._enter_grace(now, 0.0)
 
     def _tick_running(self, now: float) -> None:
         plan = self.plan

@@ -84,7 +84,7 @@ def free_slot(policy: Policy, table: SlotTable, register: Register) -> Slot | st
     # A restarted scheduler learns the servers' addresses, and the latest incarnations, only as the servers reconnect.
     knows_all_servers = all(server.endpoint for server in table.servers.values())
     if not free or not knows_all_servers:
-        return "the job has no lost worker to replace; waiting to replace the next one that is lost"
+        return "the job has no free slot for this worker yet"
     # Until the first push, the servers may lack the job's keys and settings. An earlier joiner proves that push.
     has_pushed = any(slot.has_entered or slot.incarnation > 0 for slot in table.workers.values())
     if policy.is_elastic and not has_pushed:

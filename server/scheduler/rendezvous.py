@@ -81,6 +81,11 @@ class Rendezvous:
             age = max(0.0, now - process.last_seen)
             role, state = process.register.role, str(SlotState.JOINING)
             rows.append(ProcessStatus(role, rank, state, age, identity.endpoint, identity.host, identity.pid))
+        if self._policy.is_elastic:  # the start does not wait for all slots
+            needed = self._policy.initial_workers - len(self.of_role(Role.WORKER))
+            awaited = max(needed, len(self._missing_required_workers()))
+            for rank in self._missing(Role.WORKER)[awaited:]:
+                rows.append(ProcessStatus(Role.WORKER, rank, str(SlotState.VACANT), 0.0, "", "", 0))
         return rows
 
     def _missing(self, role: Role) -> list[int]:

@@ -190,6 +190,8 @@ def _connect(find: Callable[[], str], deadline: float, config: Config) -> str:
 
 def _check_process(process: ProcessStatus, job: Status, deadline: float, config: Config) -> str:
     """Say how a process of the job does. Raises KVStoreError with a `hint` if not well."""
+    if process.state == "vacant":
+        return "vacant: a worker may join"
     where = f"pid {process.pid} on {process.host or 'an unknown host'}, last seen {process.age:.1f} s ago"
     if process.state == "lost":
         others = (

@@ -23,6 +23,7 @@ from kvstore.errors import ConfigError, to_wire
 from kvstore.network.messages import Status
 from kvstore.network.messages.gossip import GossipStatus
 from kvstore.optimizer.spec import spec_from_json
+from kvstore.runtime.roster import SlotState
 from kvstore.server.launch.output import counted, name
 from kvstore.server.status.ask import Finding, JobStatus
 from kvstore.server.tables import console, percentage, plain, ratio, size, table
@@ -128,15 +129,19 @@ def _properties(codec: Codec) -> str:
 
 
 def _processes(status: Status) -> Table:
-    counts = {Role.SERVER: status.num_servers, Role.WORKER: status.num_workers}
+    processes = [process for process in status.processes if process.state != SlotState.VACANT]
+    vacant = len(status.processes) - len(processes)
+    counts = {Role.SERVER: status.num_servers, Role.WORKER: status.num_workers - vacant}
     title = f"Job {plain(status.job)}: {', '.join(counted(count, role) for role, count in reversed(counts.items()))}"
+    if vacant:
+        title += f", {counted(vacant, 'vacant slot')}"
     shown = table(title, ("process", "state", "last seen", "host", "pid", "address"))
-    for process in sorted(status.processes, key=lambda process: (process.role, process.rank)):
+    for process in sorted(processes, key=lambda process: (process.role, process.rank)):
         seen, pid = f"{process.age:.1f} s ago", str(process.pid)
         endpoint = process.endpoint.partition("|")[0]  # what follows is a socket for processes of the same host
         shown.add_row(name(process.role, process.rank), *map(plain, (process.state, seen, process.host, pid, endpoint)))
     for role, count in counts.items():
-        if missing := count - sum(process.role == role for process in status.processes):
+        if missing := count - sum(process.role == role for process in processes):
             shown.add_row(counted(missing, role), "missing")
     return shown
 

@@ -72,7 +72,7 @@ class Assigner:
         """Raise ConfigError if a replacement worker creates keys after its first push."""
         if new and self._incarnation and self.entered:
             raise ConfigError(
-                f"rank {self._rank} is a replacement worker, so it cannot know whether the job has key "
+                f"rank {self._rank} has joined the running job, so it cannot know whether the job has key "
                 f"{new[0].key!r}: initialize all keys before the first push", key=new[0].key, rank=self._rank,
             )  # fmt: skip
 

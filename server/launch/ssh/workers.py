@@ -84,6 +84,7 @@ class SshWorkers:
     def open(self, supervision: Supervision, out: Sink, err: Sink) -> None:
         """The job starts, perhaps again. Unless it is elastic, it needs all its workers."""
         self._sinks, self._is_elastic = (out, err), supervision.plan.is_elastic
+        supervision.remote.over_ssh = True
         for worker in self._workers.values():
             if not self._is_elastic:
                 worker.is_done = False

@@ -155,7 +155,7 @@ def test_spare_worker_waits_until_a_place_is_free(cluster: Any) -> None:
     cluster.simulator.run(10.0)
     member = cluster.simulator.machine(spare.name).member
     assert cluster.session(spare.name) is None
-    assert member.waiting_text == "the job has no lost worker to replace; waiting to replace the next one that is lost"
+    assert member.waiting_text == "the job has no free slot for this worker yet"
     cluster.simulator.kill("worker-1")
     cluster.run_until(lambda: cluster.session(spare.name) is not None, 2 * DEATH, "the spare's start")
     assert (member.rank, member.incarnation) == (1, 1)

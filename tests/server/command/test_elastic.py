@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 
@@ -9,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.server.cli import cli
+from kvstore.shared_types import MUST_RESTART
 from tests.server.command.remote import GRADKV, TOKEN, Commands
 
 # Every step adds 1, so the weights count the steps whoever takes them. It trains until the file `done` exists.
@@ -62,7 +64,15 @@ def test_workers_come_and_go_and_a_new_launch_resumes_with_fewer(commands, tmp_p
         spare.expect("with 0[.]")  # the joiner writes the checkpoints now
     (tmp_path / "done").touch()
     spare.finish()
-    assert launcher.finish().count("has left") == 2 and "lost" not in launcher.printed
+    assert launcher.finish().count("has left") == 2
+    for command in (launcher, spare):
+        assert not re.search(r"\b(lost|dead|replace\w*|fail\w*|cannot)\b", command.printed), command.printed
+
+    saved = {file: file.read_bytes() for file in tmp_path.glob("saved/round-*")}
+    refused = "import kvstore; kv = kvstore.create('dist_sync'); raise kvstore.MismatchError('another model')"
+    printed = launch(commands, f"-n 1 --max-restarts 1 {options}", refused)[0].finish(MUST_RESTART)
+    assert "the next launch with this directory resumes" in printed and "--resume" not in printed
+    assert saved == {file: file.read_bytes() for file in tmp_path.glob("saved/round-*")}
 
     launcher, token = launch(commands, f"-n 1 --remote-workers 1 {options}")
     resumed = commands.join("", token, PROGRAM)
@@ -117,6 +127,8 @@ def test_a_joiner_that_crashes_while_it_starts_is_restarted(commands, tmp_path):
     launcher.expect("with 0[.]")
     printed = commands.join("", token, "raise SystemExit(3)").finish(3)
     assert printed.count("starting worker 1") == 2 and "exited with code 3; the job does not restart it" in printed
+    printed = commands.join("", token, PROGRAM.replace("sync_every=2", "sync_every=3")).finish(1)
+    assert printed.count("starting worker 1") == 2 and "sync_every=3" in printed
     crashes_once = f"import os; os.path.exists('{tmp_path}/m') or (os.mkdir('{tmp_path}/m'), os.kill(os.getpid(), 9))"
     joiner = commands.join("", token, crashes_once + PROGRAM)
     joiner.expect("worker 1 was killed by SIGKILL; starting a replacement")

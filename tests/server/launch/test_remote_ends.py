@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.plan import Plan
-from kvstore.server.launch.restart_policy import TOO_FEW
-from kvstore.server.launch.supervision import Phase, Say
+from kvstore.server.launch.restart_policy import NO_STORE, TOO_FEW
+from kvstore.server.launch.supervision import Dismiss, Phase, Say
 from kvstore.shared_types import MUST_RESTART
 from tests.server.launch.jobs import NOT_STARTED, S0, SCHED, W0, W1, W2, remote_exit, status, supervised
 
@@ -210,3 +210,40 @@ def test_remote_workers_wait_for_a_machine_that_is_shut_down_while_they_train(
         supervision.signalled(number, 1.0)
     supervision.update_roster(status("left", "left", "left"))  # scripts may close their stores on the signal
     assert supervision.expects_relaunch == expected
+
+
+def test_a_local_command_without_a_store_ends_the_wait_for_remote_workers():
+    supervision = job()
+    supervision.update_roster(NOT_STARTED)
+    exit, text = remote_exit(W1, 0), f"worker 1 exited {NO_STORE}"
+    assert supervision.exited(exit, 1.0) == [Say(text), Dismiss(exit, text)]
+    assert supervision.phase is Phase.RUNNING
+    supervision.exited(Exit(W0, 0), 2.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, 1)
+    assert supervision.closing_message == f"the job cannot start, because worker 0 exited {NO_STORE}"
+
+
+@pytest.mark.parametrize("over_ssh", [False, True])
+@pytest.mark.parametrize("other_waits", [False, True])
+def test_commands_without_a_store_succeed_unless_another_waits_for_them(over_ssh, other_waits):
+    supervision = supervised(Plan(command=("true",), workers=2, servers=1, remote_workers=int(over_ssh)))
+    supervision.remote.over_ssh = over_ssh
+    supervision.update_roster(NOT_STARTED)
+    supervision.exited(Exit(W1, 0, "node", ssh_rank=1) if over_ssh else Exit(W1, 0), 1.0)
+    assert supervision.phase is Phase.RUNNING
+    if other_waits:
+        supervision.update_roster(status("joining", servers=["joining"]))
+        supervision.tick(2.0)
+    else:
+        supervision.exited(Exit(W0, 0), 2.0)
+    assert (supervision.phase, supervision.exit_code) == (Phase.OVER, int(other_waits))
+    assert NO_STORE in supervision.closing_message
+
+
+def test_a_replacement_scheduler_that_knows_nobody_does_not_prove_that_a_worker_had_no_store():
+    supervision = job(restarts=1)
+    supervision.exited(Exit(SCHED, -9), 1.0)
+    supervision.started(SCHED, 1.0)
+    supervision.update_roster(NOT_STARTED)
+    supervision.exited(Exit(W0, 0), 2.0)
+    assert (supervision.phase, supervision.verdict) == (Phase.DRAINING, "")

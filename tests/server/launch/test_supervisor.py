@@ -21,6 +21,7 @@ from kvstore.network.messages import Exited, Status
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervisor import supervise
 from kvstore.shared_types import Role
+from tests.server.launch.jobs import status
 
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
@@ -45,7 +46,7 @@ class Link(SchedulerLink):
                 connection.send(b"x")
 
     def ask(self, seconds: float) -> Status:
-        return Status(sequence=0, role=Role.SCHEDULER, rank=0, job=self.job, num_workers=self.workers, num_servers=1)
+        return status(*["active"] * self.workers)
 
     def close(self) -> None:
         self.closed = True

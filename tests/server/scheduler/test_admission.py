@@ -116,3 +116,9 @@ def test_refusal(
 )
 def test_admitted(message: Register, members: list[tuple[Role, int | None]]) -> None:
     assert refusal(scheduler_with(members), message) is None
+
+
+def test_before_its_start_an_elastic_job_misses_only_the_workers_that_it_waits_for() -> None:
+    config = Config(num_workers=4, num_servers=2, max_workers=4, min_workers=1, initial_workers=2)
+    rows = Membership(config, "job").status(0, 0.0).processes
+    assert [(row.rank, row.state) for row in rows] == [(2, "vacant"), (3, "vacant")]

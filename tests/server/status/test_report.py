@@ -223,3 +223,11 @@ def test_staleness_is_shown_by_powers_of_two(capsys: pytest.CaptureFixture[str])
     ]
     print_status(JOB, keys=False)
     assert "Staleness" not in capsys.readouterr().out
+
+
+def test_vacant_slots_are_not_workers(capsys: pytest.CaptureFixture[str]) -> None:
+    vacant = [ProcessStatus(Role.WORKER, rank, "vacant", 9.0, "", "", 0) for rank in (0, 2)]
+    scheduler = msgspec.structs.replace(SCHEDULER, num_workers=3, processes=[*SCHEDULER.processes, *vacant])
+    print_status(JobStatus(scheduler, {}), keys=False)
+    rows = [row[0] for row in cells(capsys.readouterr().out) if "worker" in row[0]]
+    assert rows == ["Job job-1: 1 worker, 2 servers, 2 vacant slots", "worker 1"]
