@@ -268,7 +268,10 @@ class FusedFeedback(Codec):
 
     @abstractmethod
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
-        """Encode, and do residual += x - decoded in place. Called only if `max_bytes` is less than uncompressed."""
+        """Encode, and do residual += x - decoded in place. Called only if `max_bytes` is less than uncompressed.
+
+        If it raises, it must leave the residual as it was.
+        """
 
 
 class Scaled(Codec):

@@ -8,7 +8,8 @@
 A chunk travels raw, as gradient + residual in the key's dtype, and its residual becomes zero, where the policy
 says so (`none`, small keys), where the key is a single number, during the warm-up rounds, where the encoding would not
 be smaller than raw, and where it holds NaN or infinity under `on_nonfinite='propagate'`. A single number may be a loss
-or a counter: it has no momentum either, so that its sums are exact.
+or a counter: it has no momentum either, so that its sums are exact. In a store, a chunk also travels raw if its codec
+raises: to abort the round would cost all ranks their residuals.
 
 Error feedback: p = gradient + residual; send C(p); residual = p - C(p) (Seide et al. 2014; Karimireddy et al. 2019,
 arXiv:1901.09847). With `momentum` the gradient is replaced by u = m u + g first (momentum correction, Lin et al. 2018,
@@ -17,6 +18,7 @@ arXiv:1712.01887); u is kept here, so the optimizer needs none. A codec of whole
 
 from __future__ import annotations
 
+import logging
 import math
 import re
 from collections.abc import Iterator, Mapping
@@ -43,9 +45,11 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.threads import MOST, in_order, in_parallel
 from kvstore.compression.registry import codec_named, feedback_enabled, make_codec
 from kvstore.compression.sent_share import SentShare
-from kvstore.errors import ArrayError, CheckpointError, NonFiniteError
+from kvstore.errors import ArrayError, CheckpointError, ConfigError, NonFiniteError
 from kvstore.shared_types import Key
 from kvstore.validation import FLOAT32_MAX
+
+log = logging.getLogger("kvstore")
 
 _RAW = NoneCodec()
 _TOGETHER = 2 * MOST  # chunks that are encoded before the first of them is handed on
@@ -126,6 +130,7 @@ class KeyEncoder:
     """What one worker keeps for one key: the residual, the momentum, and the state of the codec.
 
     residual, momentum: float32 arrays of the whole key, on the gradients' device; None where there is nothing to keep.
+    raw_on_error: the receiver takes any chunk uncompressed, so an exception of the codec need not fail the push.
     A key of another shape gets a new encoder. Not for use by several threads at once.
     """
 
@@ -139,6 +144,7 @@ class KeyEncoder:
         place: int = 0,
         chunk_elements: int = CHUNK_ELEMENTS,
         shape: tuple[int, ...] | None = None,
+        raw_on_error: bool = False,
     ) -> None:
         self.key = key
         self.shape = (n,) if shape is None else shape
@@ -157,6 +163,8 @@ class KeyEncoder:
         """Added to `round`, it gives the push's number in the whole training. A `load` may make it negative."""
         self._states: dict[int, Mapping[str, Any]] = {}  # the codec's state, by the chunk's offset
         self._states_of = ""  # the type of the codec that they belong to
+        self._raw_on_error = raw_on_error
+        self._has_warned = False
 
     def prepare(self, gradient: Array, params: Params, round: int = 1) -> Prepared:
         """Check a gradient against the key and the policy. Reads it once; changes nothing.
@@ -363,6 +371,7 @@ class KeyEncoder:
         """Encode one chunk in the first of these ways that applies.
 
         it does not get smaller, or is not finite    raw: gradient + residual, and the residual is 0
+        the codec raises, with `raw_on_error`        the same
         feedback, as a part of the codec's pass      `encode_feedback` updates the residual
         feedback, by the general rule                `encode`; the residual is what was left out
         no feedback                                  `encode`; a residual left by an earlier codec is sent along
@@ -380,6 +389,23 @@ class KeyEncoder:
             x = u
         if codec is None or not finite or not self._fits(prepared, codec, ctx.n):
             return self._raw(x, residual, ctx)
+        try:
+            return self._compressed(prepared, codec, x, residual, ctx)
+        except Exception as error:
+            # Raw values cannot take the place of an increment, and those of a whole key may not fit into a message.
+            has_raw_form = not codec.accumulates and ctx.n <= self.chunk_elements
+            if isinstance(error, ConfigError) or not (self._raw_on_error and has_raw_form):
+                raise
+            if not self._has_warned:
+                self._has_warned = True
+                text = "key %r, rank %d: the codec %s raised %s. Chunks on which it fails are sent uncompressed"
+                log.warning(text, self.key, self.rank, codec.params.type, repr(error))
+        return self._raw(x, residual, ctx)  # outside the handler, whose traceback holds the codec's memory
+
+    def _compressed(
+        self, prepared: Prepared, codec: Codec, x: Array, residual: Array | None, ctx: Context
+    ) -> tuple[str, Payload]:
+        part = slice(ctx.offset, ctx.offset + ctx.n)
         gradient = kernels_for("outer", x).widen(x) if isinstance(x, np.ndarray) else as_float32(x)
         state = self._states.get(ctx.offset)
         if prepared.feedback and isinstance(codec, FusedFeedback):

@@ -183,7 +183,11 @@ class FusedSparse(SparseCodec, FusedFeedback):
 
     def encode_feedback(self, x: Array, residual: Array, state: State, ctx: Context) -> tuple[Payload, State]:
         residual += x
-        payload, sent = self.send(residual, ctx)
+        try:
+            payload, sent = self.send(residual, ctx)
+        except Exception:
+            residual -= x
+            raise
         residual[sent.indices] -= sent.values
         return payload, state
 

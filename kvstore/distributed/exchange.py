@@ -25,6 +25,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from kvstore.distributed.calls import Calls
@@ -87,10 +88,12 @@ class Rounds:
         priority: int,
         finish: Callable[[], Any],
         in_background: bool = False,
+        is_local_steps: bool = False,
     ) -> Handle:
         """Submit the next round of keys as it is encoded; if that fails, the missing chunks abort the round.
 
         With `in_background`, this only counts the round, and a thread encodes it. Call `join` before any other method.
+        With that or `is_local_steps`, an error of the encoding is logged, and the handle fails as on the other ranks.
         """
         rounds = {push.key: push.round for push in pushes}
         parts = sum(push.parts for push in pushes) + sum(pulled.parts for pulled in destinations)
@@ -101,6 +104,8 @@ class Rounds:
             for key, number in rounds.items():  # `batches` would count it only when the thread runs
                 key.round = number
             self._start_encoder(operation, batches, list(rounds))
+        elif is_local_steps:
+            self._feed_or_abort(operation, batches, list(rounds), holds_lock=True)
         else:
             self._feed(operation, batches, holds_lock=True)
         return operation.handle
@@ -118,7 +123,9 @@ class Rounds:
             self.make_up()
             raise
 
-    def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey]) -> None:
+    def _feed_or_abort(
+        self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey], holds_lock: bool
+    ) -> None:
         def encoded() -> Iterator[Sequence[Part]]:
             try:
                 yield from batches
@@ -129,10 +136,11 @@ class Rounds:
                 self._calls.give_up(operation, KVStoreError(str(error), **error.facts | {"round": keys[0].round}))
                 raise
 
-        def encode() -> None:
-            with contextlib.suppress(Exception):  # `Calls.feed` has failed the handle
-                self._feed(operation, encoded(), holds_lock=False)
+        with contextlib.suppress(Exception):  # `Calls.feed` has failed the handle
+            self._feed(operation, encoded(), holds_lock)
 
+    def _start_encoder(self, operation: Operation, batches: Iterable[Sequence[Part]], keys: list[DistKey]) -> None:
+        encode = partial(self._feed_or_abort, operation, batches, keys, holds_lock=False)
         encoder = threading.Thread(target=encode, name="kvstore-encoder", daemon=True)
         # The last result can arrive before the thread has updated that key's codec state, which the caller may read.
         # After a success the thread has nothing else to do, so this wait is short.

@@ -81,6 +81,7 @@ class DistKey:
             rank=self.rank,
             chunk_elements=self.chunk_elements,
             shape=self.template.shape,
+            raw_on_error=True,
         )
 
     def succeed(self, old: DistKey) -> None:

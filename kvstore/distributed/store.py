@@ -52,7 +52,7 @@ from kvstore.shared_types import Key, Role
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import convert_timeout
 from kvstore.values.arrays import check_outs
-from kvstore.values.contribution import PseudoGradient
+from kvstore.values.contribution import DevicePseudoGradient, PseudoGradient
 from kvstore.values.keys import (
     KeyTable,
     check_priority,
@@ -108,6 +108,7 @@ class DistStore(KVStore):
             replaceable=self._member.min_workers > 0, grows=config.max_workers > 0,
         )  # fmt: skip
         self._kept: list[Entry] = []
+        self._member.step = lambda: self._participation.step
         self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, state_machine)
 
     # --- who am I -------------------------------------------------------------------------------------------------
@@ -283,12 +284,18 @@ class DistStore(KVStore):
                 self._settings.check_optimizer(what)
             self._calls.check_room()
             self._checkpoints.before_push(keys)
+            values = [arrays[0] for _, arrays in gradients]
+            is_local_steps = any(isinstance(value, PseudoGradient | DevicePseudoGradient) for value in values)
             try:
                 prepared = prepare_round(
                     gradients, self._settings.compression, self._on_device, self._config.limits.frame
                 )
-            except NonFiniteError as error:  # the round is aborted; after any other error nothing has changed
+            except NonFiniteError as error:
                 raise self._rounds.refuse(keys, priority, error) from None
+            except Exception as error:
+                if isinstance(error, KVStoreError) or not is_local_steps:
+                    raise  # nothing has changed, so the caller may repeat the call. LocalSteps does not
+                raise self._rounds.skip(keys, f"failed to encode its update ({error!r})") from error
             if pull:
                 avoid_overlap(destinations, [gradient.flat for gradient in prepared])
             finish = partial(result_of_pull, names, out, destinations) if pull else lambda: None
@@ -298,10 +305,9 @@ class DistStore(KVStore):
                 for (key, arrays), push in zip(gradients, prepared, strict=True)
                 if not key.template.row_sparse and not isinstance(arrays[0], MachineSum)  # see `fingerprint_gradients`
             )
-            values = (arrays[0] for _, arrays in gradients)
             in_background = any(isinstance(value, PseudoGradient) and value.is_snapshot for value in values)
             on_arrival = (lambda: None) if on_device else finish
-            handle = self._rounds.push(prepared, destinations, priority, on_arrival, in_background)
+            handle = self._rounds.push(prepared, destinations, priority, on_arrival, in_background, is_local_steps)
         self._calls.leave_behind(handle, deferred)
         return self._deliveries.add(handle, finish) if on_device else handle
 

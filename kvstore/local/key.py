@@ -210,7 +210,8 @@ class LocalKey:
     # --- compression ----------------------------------------------------------------------------------------------
 
     def _new_encoder(self) -> KeyEncoder:
-        return KeyEncoder(self.key, self.n, self.template.dtype, place=len(self.encoders), shape=self.template.shape)
+        template, place = self.template, len(self.encoders)
+        return KeyEncoder(self.key, self.n, template.dtype, place=place, shape=template.shape, raw_on_error=True)
 
     def _forget_increments(self) -> None:
         if self.increments is not None:

@@ -21,7 +21,7 @@ from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.checkpoint.state import Extent, load_state, optimizer_part, own_optimizers, save_state, saved_table
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.policy import CompressionPolicy
-from kvstore.errors import CheckpointError, ConfigError, NotSupportedError
+from kvstore.errors import CheckpointError, ConfigError, KVStoreError, NotSupportedError
 from kvstore.local.key import LocalKey
 from kvstore.local.rows import LocalRowKey
 from kvstore.optimizer.spec import Optimizer, create_optimizer, make_spec, with_learning_rate
@@ -30,6 +30,7 @@ from kvstore.shared_types import Key
 from kvstore.store import Array, Keys, KVStore, Updater, role_to_count
 from kvstore.validation import wrong_parameter
 from kvstore.values.arrays import Template, check_outs, host_view
+from kvstore.values.contribution import PseudoGradient
 from kvstore.values.counters import stats_of
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import (
@@ -332,8 +333,15 @@ class LocalStore(KVStore):
         fits = [local.fit(arrays, self._policy, on_device=self._kind == DEVICE) for local, arrays in pairs]
         if self._policy is not None:
             self._policy.watch.look(prepared[0] for _, prepared in fits if prepared)  # warns of ill-suited settings
-        for (local, _), fit in zip(pairs, fits, strict=True):
-            total = local.reduce(*fit)
+        for (local, arrays), fit in zip(pairs, fits, strict=True):
+            try:
+                total = local.reduce(*fit)
+            except Exception as error:
+                if not isinstance(arrays[0], PseudoGradient):
+                    raise
+                text = f"encoding key {local.key!r} failed ({error!r}), so this round is aborted"
+                number = local.counters.pushes
+                raise KVStoreError(f"{text}: continue with the next step", key=local.key, round=number) from error
             rule = self._own_optimizer(local) or self._optimizer
             if rule is not None and is_float(local.template.dtype):
                 local.update(rule, total)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -130,6 +131,8 @@ class Fragment:
                 self._undo(round)
             if isinstance(error, NonFiniteError):
                 raise _non_finite_weights(error) from None
+            if is_aborted(error):
+                self._pull_applied_chunks()
             raise
         warn_if_overridden(round.external_updates, round.tolerances, self.global_weights)
         round.external_updates, round.tolerances = {}, {}
@@ -328,6 +331,14 @@ class Fragment:
             self._kv.set_value(list(updates), list(updates.values()), reset_optimizer=True)
         else:
             round.tolerances = override_tolerances(updates, norms, self.global_weights)
+
+    def _pull_applied_chunks(self) -> None:
+        """Servers abort a round chunk by chunk, so they have applied those that a rank had sent before it failed.
+
+        The next pseudo-gradient has to count from their weights, or it would contain that progress a second time.
+        """
+        with suppress(KVStoreError):  # the caller raises the cause
+            self._kv.pull(list(self.global_weights), out=list(self.global_weights.values()))
 
     def _undo(self, round: Round) -> None:
         """Return to the state before an aborted round, so that the next one sends its progress."""
