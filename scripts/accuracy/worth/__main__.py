@@ -6,7 +6,7 @@
 
 N workers share one epoch. If one machine without gradkv needs the share S of that data for the same held-out loss, they
 are worth N * S machines. `local` is a real job on loopback, with sync_every="auto"; with one worker it is the control
-for the outer step. `ddp` has N times the batch, and the learning rate times the square root of N.
+for the outer step. `ddp` has N times the batch, the learning rate times the square root of N, and a warm-up.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from kvstore.server.process import tune_malloc
 from scripts.accuracy.worth.tasks import TASKS
 
-METHODS = {"local": 'gradkv, sync_every="auto"', "ddp": "DDP, learning rate × √N"}  # noqa: RUF001
+METHODS = {"local": 'gradkv, sync_every="auto"', "ddp": "DDP, learning rate × √N, warm-up"}  # noqa: RUF001
 SMALLEST_PART = 16
 
 

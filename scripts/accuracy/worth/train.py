@@ -25,6 +25,8 @@ from scripts.accuracy.worth.tasks import Task
 
 CHARACTERS = 1_400_000
 VERSE_TOKENS = 24
+DDP_WARMUP = 0.05
+"""The share of its steps in which DDP warms up. Its scaled rate is too high for the first ones."""
 
 Sample = dict[str, Tensor]
 
@@ -89,15 +91,17 @@ def prepared(task: Task, seed: int) -> tuple[Any, list[Sample], list[Sample]]:
 def train(task: Task, method: str, count: int, seed: int, folder: str, variables: dict[str, str]) -> dict[str, float]:
     os.environ.update(variables)
     model, samples, held_out = prepared(task, seed)
-    rate, batch = task.rate, task.batch
+    rate, batch, warmup_steps = task.rate, task.batch, 0
     if method == "alone":
         samples = samples[: len(samples) // count]
     elif method == "ddp":  # one process with all workers' batches computes the same
         rate, batch = rate * math.sqrt(count), batch * count
+        warmup_steps = math.ceil(DDP_WARMUP * len(samples) / batch)
     arguments = transformers.TrainingArguments(
         folder,
         num_train_epochs=1,
         learning_rate=rate,
+        warmup_steps=warmup_steps,
         per_device_train_batch_size=batch,
         seed=seed,
         save_strategy="no",
