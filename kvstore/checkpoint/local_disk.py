@@ -63,7 +63,7 @@ class LocalDisk:
             resumed: the checkpoint that the job began with.
         """  # fmt: skip
         self._root = state_directory(os.environ)
-        self._directory, self._job, self._resumed = directory, job, resumed
+        self._job, self._resumed = job, resumed
         run = earlier_jobs[0] if earlier_jobs else job
         # Trainings that began with the same file of `save` have the same run, but not the same directory.
         self._name = "training-" + short_name(ascii([run, directory]))
@@ -101,8 +101,7 @@ class LocalDisk:
             return
         if not self._has_written:
             self._has_written = True
-            text = "this machine does not share the checkpoint directory %s, so rank %d keeps its own state in %s"
-            log.warning(text, self._directory, rank, folder)
+            log.warning("rank %d keeps its own state in %s, on this machine's disk", rank, folder)
         for path in strays:
             with suppress(OSError):
                 shutil.move(path, folder / path.name)

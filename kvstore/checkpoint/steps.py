@@ -1,18 +1,6 @@
 """`StepCheckpoints`: how `LocalSteps` drives the periodic checkpoints of its store, as `store.checkpoints.steps`.
 
-A checkpoint holds the state of one step: that in which the round of the first fragment begins.
-All of it is copied in that step. Only the piggybacks add to it later, when that round's result arrives.
-
-    announce      before the round begins
-    copy          at the end of that step
-    amend         when the piggybacks have read the result; without a delay, that is before `copy`
-    has_result    at the end of the step in which both are done
-    settle        if no registered state can still change, so that SIGTERM need not wait for another step
-    write         in the next step, and before any other round begins
-
-The servers need no copy, since no round begins between `copy` and `write`.
-
-Every round goes through these calls. If no checkpoint is due, `write` keeps it in memory, for the case of SIGTERM.
+Its methods are the events of `kvstore.checkpoint.pending`, and ways to correct the copy until it is written.
 """
 
 from __future__ import annotations
@@ -28,6 +16,8 @@ class StepCheckpoints:
     """The implementation for a store without periodic checkpoints."""
 
     enabled = False
+    has_copy = False
+    """Whether a copy waits for `write`. Every step reads it."""
 
     def take_over(self) -> None:
         """Take checkpoints only through this object from now on, and no longer between any two steps of the store."""
@@ -43,12 +33,7 @@ class StepCheckpoints:
         """
 
     def copy(self, step: int, more: Callable[[], Mapping[str, NDArray]]) -> None:
-        """Copy the state of this step. `more` adds to this worker's own state."""
-
-    @property
-    def has_copy(self) -> bool:
-        """Whether a copy waits for `write`."""
-        return False
+        """Copy the state at the end of the step in which the round began. `more` adds to this worker's own state."""
 
     def copy_again(self, names: Collection[str] | None = None) -> None:
         """Replace the copies of this worker's registered entries, or of some. Their step had not ended at `copy`."""

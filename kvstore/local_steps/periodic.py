@@ -1,4 +1,4 @@
-"""The part of `LocalSteps` in periodic checkpoints. `kvstore.checkpoint.steps` says which step they hold.
+"""The part of `LocalSteps` in periodic checkpoints. `kvstore.checkpoint.pending` says which step they hold.
 
 At that step, the servers have all progress of the first fragment. The other fragments were pushed earlier, so each
 worker saves its *unsent progress* on them: how far it has moved their weights since.
@@ -28,20 +28,18 @@ class PeriodicSteps:
         self._kv, self._fragments, self._schedule = kv, fragments, schedule
         self.checkpoints = kv.checkpoints.steps
         self.checkpoints.take_over()
-        self._has_copy = self._has_finished = False
-        """They spare most steps a call of the store."""
+        self._has_finished = False
 
     def before_step(self) -> None:
         """Write the last copy as soon as it is complete."""
         if self._has_finished:
             self._has_finished = False
             self.checkpoints.note_finished(False)
-        if self._has_copy and not self._fragments.first.awaits_tables:
-            self._has_copy = False
+        if self.checkpoints.has_copy and not self._fragments.first.awaits_tables:
             self.checkpoints.write()
 
     def after_step(self) -> None:
-        if self._has_copy and not self._fragments.first.awaits_tables:
+        if self.checkpoints.has_copy and not self._fragments.first.awaits_tables:
             self.checkpoints.has_result()
 
     def after_finish(self) -> None:
@@ -82,7 +80,6 @@ class PeriodicSteps:
     def copy(self, steps: int, weights: Mapping[Key, Any]) -> None:
         """Call it at the end of the step in which the first fragment's round began."""
         self.checkpoints.copy(self._fragments.first.last_start(steps), lambda: self._unsent_progress(weights))
-        self._has_copy = self.checkpoints.has_copy
 
     def resumed_weights(self, may_differ: bool) -> dict[Key, NDArray]:
         """Return the initial weights: the global ones, plus a resumed worker's unsent progress if `may_differ`."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from kvstore.checkpoint.finished import has_finished
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.interface import Checkpoints
 from kvstore.checkpoint.layouts import source_of
@@ -36,6 +38,8 @@ from kvstore.runtime.state_machine import server_address
 from kvstore.runtime.termination import Watch
 from kvstore.shared_types import Key, Role
 from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
 
 
 class DistCheckpoints(Checkpoints):
@@ -67,6 +71,12 @@ class DistCheckpoints(Checkpoints):
             checkpoint, self.user_state = resumed(config.resume)
             self.round_offset = checkpoint.round
             if not replacement:
+                if self._member.rank == 0 and has_finished(checkpoint):
+                    log.warning(
+                        "the training in %s has already finished. This run repeats the steps after its last "
+                        "checkpoint, and goes further only if the script now does. For a new training, choose an empty "
+                        "directory", checkpoint.folder,
+                    )  # fmt: skip
                 own_file = self._own_files.match_resumed(self._group)
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint), own_file)
                 self.resumes_without_file = bool(self.resumption.restorer.own_file_problem)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.checkpoint.finished import mark_finished
 from kvstore.checkpoint.format import Checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import source_of
 from kvstore.checkpoint.local_disk import LocalDisk, match_files
@@ -61,6 +62,12 @@ class OwnFiles:
                 return
         strays, self._unconfirmed, self._is_local = self._unconfirmed, [], True
         self.local_disk.write(checkpoint.round, self._rank, content, strays)
+
+    def conclude(self) -> None:
+        """The program has finished its training, and is about to end."""
+        self.local_disk.remove()
+        if self._is_confirmed_as_shared():
+            mark_finished(self._folder, [*jobs_resumed(self._config.resume), self._job])
 
     def match_resumed(self, group: Group) -> WorkerFile | None:
         """Return the file to resume from, if this worker has any. All workers that begin a resumed job call it."""

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.pending import Pending
 from kvstore.checkpoint.periodic import (
     HeldChunk,
     PeriodicCheckpoint,
@@ -85,7 +86,7 @@ class PeriodicWriter:
 
     Attributes:
         latest: the last checkpoint that this worker has copied, whether it is written or in reserve.
-        awaits_copy: `LocalSteps` has begun a round that will replace `latest`.
+        pending: the checkpoint of `LocalSteps` that will replace `latest`.
         has_stopped: the training thread waits for the end of the process.
     """
 
@@ -124,7 +125,8 @@ class PeriodicWriter:
         self._writing: Handle | None = None
         self._writers: list[Taken] = []
         self.latest: Taken | None = None
-        self.awaits_copy = self.has_stopped = False
+        self.pending = Pending()
+        self.has_stopped = False
         self.is_urgent = False
         """Whether a worker that is told to stop waits for a checkpoint. Not under `LocalSteps`."""
         self._wanted_rounds: deque[int] = deque(maxlen=4)
@@ -167,7 +169,7 @@ class PeriodicWriter:
     def stop_if_ending(self) -> None:
         """After a fatal SIGTERM, never return. Call it where a push would take the job beyond `latest`."""
         if is_ending():
-            self.awaits_copy, self.has_stopped = False, True
+            self.has_stopped = True
             threading.Event().wait()  # the thread that saves ends the process, in a bounded time
 
     def join(self, timeout: float) -> None:
@@ -267,43 +269,46 @@ class PeriodicWriter:
             states = _logging_failure(copy.number, serialize, quietly=copy.in_reserve)
             copy.own = None if states is None else copy.own | states
 
-    def write(self, copy: Copy) -> None:
+    def write(self, copy: Copy, in_reserve: bool = False) -> None:
         """Have the checkpoint written by the servers and by a thread, or have all of them keep it in reserve.
 
         This worker must not have pushed since it made the copy: that would change its residuals and the servers' state.
         """
-        _logging_failure(copy.number, partial(self._write, copy), quietly=copy.in_reserve)
+        _logging_failure(copy.number, partial(self._write, copy, in_reserve), quietly=in_reserve)
 
-    def _write(self, copy: Copy) -> None:
+    def _write(self, copy: Copy, in_reserve: bool) -> None:
         keys, number, model, user_state = self._worker.keys, copy.number, copy.model, copy.user_state
         if copy.leads:
-            self._tell_servers(copy, [key for key in keys.values() if key.round])
+            self._tell_servers(copy, [key for key in keys.values() if key.round], in_reserve)
         for key in keys.values():
             if key.has_aborted_residual:
                 key.encoder.forget_unsent()  # as its next push does
         arrays = self._worker.codec_states(increments=False)
-        arrays |= {name: {VALUE: state} for name, state in (copy.own or {}).items()}
-        self._copied_bytes = sum(array.nbytes for named in (model, *arrays.values()) for array in named.values())
-        self._writes_own_file |= bool(arrays)  # even an empty one from then on: a missing file counts as lost
+        copied = (model, copy.own or {}, *arrays.values())
+        self._copied_bytes = sum(array.nbytes for named in copied for array in named.values())
+        # Even an empty one from then on: a missing file counts as lost.
+        self._writes_own_file |= bool(arrays or copy.own)
         has_own_file = self._writes_own_file and copy.own is not None
         checkpoint = PeriodicCheckpoint(
             self._folder, number, short_name(self._state_machine.member.job), self._num_servers + 1
         )
 
         def write() -> None:
-            if has_own_file:
+            own = copy.own  # it may have been corrected while it was in reserve
+            if has_own_file and own is not None:
+                arrays.update({name: {VALUE: state} for name, state in own.items()})
                 self.own_files.write(checkpoint, Checkpoint(arrays))
             if model:
                 chunks = [HeldChunk(name, data.shape, 0, 0, {VALUE: data}) for name, data in model.items()]
                 write_part(checkpoint, self._num_servers, chunks, {}, user_state, self._earlier_jobs)
 
         self.latest = taken = Taken(number, write if has_own_file or model else None)
-        if not copy.in_reserve or number in self._wanted_rounds:
+        if not in_reserve or number in self._wanted_rounds:
             taken.start()
         self._writers = [*(writer for writer in self._writers if writer.is_being_written), taken]
 
-    def _tell_servers(self, copy: Copy, pushed: list[DistKey]) -> None:
-        number, in_reserve = copy.number, copy.in_reserve
+    def _tell_servers(self, copy: Copy, pushed: list[DistKey], in_reserve: bool) -> None:
+        number = copy.number
 
         def failed(error: KVStoreError) -> None:
             self.enabled = self.enabled and not isinstance(error, ConfigError)  # the next one would fail too

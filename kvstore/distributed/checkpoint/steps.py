@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
 from functools import partial
 
-from kvstore.checkpoint.local_disk import LocalDisk
+from kvstore.checkpoint.pending import Event, State
 from kvstore.checkpoint.steps import StepCheckpoints
+from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.checkpoint.periodic import Copy, PeriodicWriter
 from kvstore.distributed.checkpoint.worker_state import WorkerState
 from kvstore.runtime.thread import AtExit
@@ -21,7 +21,7 @@ log = logging.getLogger("kvstore")
 
 
 class DistStepCheckpoints(StepCheckpoints):
-    """Announcements name a step here, not a round: it is the one count that is equal for all fragments."""
+    """Owns the pending checkpoint. Announcements name a step here: it is the one count that all fragments share."""
 
     enabled = True
 
@@ -34,7 +34,7 @@ class DistStepCheckpoints(StepCheckpoints):
     ) -> None:
         self._worker, self._writer, self._user_state, self._locked = worker, writer, user_state, locked
         self._copy: Copy | None = None
-        self._may_settle = False
+        self._pending = writer.pending
         self._last_round = -1
         """The store's round at the last call of `announce`."""
         self._has_warned = False
@@ -52,7 +52,7 @@ class DistStepCheckpoints(StepCheckpoints):
     def announce(self, keys: Collection[Key], step: int, rounds_ahead: int) -> None:
         if not (keys and self._writer.enabled):
             return
-        self._writer.awaits_copy = True
+        self._advance(Event.ANNOUNCE)
         self._writer.stop_if_ending()
         with self._locked():
             current = self._round()
@@ -70,13 +70,9 @@ class DistStepCheckpoints(StepCheckpoints):
         # A round names a checkpoint's files, so it must not have a second one.
         if self._copy is None and (writer.latest is None or writer.latest.number != number):
             self._copy = writer.copy_for_reserve(number, user_state)
-        writer.awaits_copy, self._may_settle = self._copy is not None, False
+        self._advance(Event.DISCARD if self._copy is None else Event.COPY)
         if self._copy is not None and self._copy.own is not None:
             self._copy.own |= more()
-
-    @property
-    def has_copy(self) -> bool:
-        return self._copy is not None
 
     def copy_again(self, names: Collection[str] | None = None) -> None:
         if self._copy is not None:
@@ -87,43 +83,50 @@ class DistStepCheckpoints(StepCheckpoints):
             self._copy.user_state |= user_state
 
     def has_result(self) -> None:
-        self._may_settle = True
+        self._advance(Event.RESULT)
         if not self._worker.registry.in_use:
             self.settle()
 
     def settle(self) -> None:
-        copy = self._copy
-        if copy is None or not self._may_settle:
-            return
-        self._may_settle = False
-        if copy.in_reserve:
-            self.write()
-            return
-        # One that is due still waits for `write`, since `finish` may add the equal buffers.
-        with self._locked():
-            self._writer.write(replace(copy, in_reserve=True))
-        self._writer.awaits_copy = False
+        if self._pending.allows(Event.SETTLE):
+            # One that is due on disk still waits for `write`, since the framework or `finish` may correct it.
+            self._hand_over(Event.SETTLE, in_reserve=True)
 
     def write(self) -> None:
-        copy, self._copy = self._copy, None
-        if copy is not None:
-            with self._locked():
-                self._writer.write(copy)
-            self._writer.awaits_copy = False
+        if self._copy is None:
+            return
+        if self._pending.state is State.SETTLED and self._copy.in_reserve:
+            self._advance(Event.WRITE)
+        else:
+            self._hand_over(Event.WRITE, self._copy.in_reserve)
 
     def discard(self, own_only: bool = False) -> None:
         if not own_only:
-            self._copy, self._last_round = None, -1
-            self._writer.awaits_copy = False
+            self._last_round = -1
+            self._advance(Event.DISCARD)
         elif self._copy is not None:
             self._copy.own = None
 
     def note_finished(self, finished: bool) -> None:
         if finished:
-            self._writer.awaits_copy = False  # no step follows that would complete the copy
+            self._advance(Event.FINISH)
         if self._at_exit is not None:
             self._at_exit.cancel()
-        self._at_exit = AtExit(partial(_remove_unless_failed, self._writer.own_files.local_disk)) if finished else None
+        self._at_exit = AtExit(partial(_conclude_unless_failed, self._writer.own_files)) if finished else None
+
+    def _advance(self, event: Event) -> None:
+        self._pending.advance(event)
+        self.has_copy = self._pending.allows(Event.WRITE)
+        if not self.has_copy:
+            self._copy = None
+
+    def _hand_over(self, event: Event, in_reserve: bool) -> None:
+        assert self._copy is not None
+        try:
+            with self._locked():
+                self._writer.write(self._copy, in_reserve)
+        finally:  # not before, or SIGTERM would stop waiting and write the previous checkpoint
+            self._advance(event)
 
     def _round(self) -> int:
         return max(self._worker.rounds().values())
@@ -138,6 +141,6 @@ class DistStepCheckpoints(StepCheckpoints):
             )
 
 
-def _remove_unless_failed(local_disk: LocalDisk, failed: bool) -> None:
+def _conclude_unless_failed(files: OwnFiles, failed: bool) -> None:
     if not failed:
-        local_disk.remove()
+        files.conclude()

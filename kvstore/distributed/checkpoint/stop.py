@@ -48,7 +48,7 @@ class StopCheckpoint:
         first = writer.latest
         first_request = None if first is None else self._write(first)
         if not writer.follows_pushes:
-            wait_while(lambda: writer.awaits_copy)
+            wait_while(lambda: writer.pending.is_awaited and not writer.has_stopped)
         elif writer.enabled and self._member.trains and not writer.has_stopped:
             writer.is_urgent = True
             self._ask(None)

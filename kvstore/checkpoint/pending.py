@@ -1,0 +1,64 @@
+"""The life of a periodic checkpoint of `LocalSteps` in one worker, from its announcement until it is written. Pure.
+
+A checkpoint holds the state of one step: that in which the round of the first fragment begins. Every round has one.
+Unless it is due on disk, writing only puts it in reserve, for the case of SIGTERM.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+
+class State(Enum):
+    NONE = auto()
+    ANNOUNCED = auto()
+    """Its round is about to begin."""
+    COPIED = auto()
+    """The worker's state is copied. The round's result, which adds the position in the data, is still in flight."""
+    COMPLETE = auto()
+    """The result has arrived, but the script may still step a scheduler or update a teacher for that step."""
+    SETTLED = auto()
+    """It is in reserve, so SIGTERM need not wait for another step."""
+    UNSETTLED = auto()
+    """Training has finished first. It is written only if training continues."""
+
+
+class Event(Enum):
+    ANNOUNCE = auto()
+    COPY = auto()
+    RESULT = auto()
+    SETTLE = auto()
+    FINISH = auto()
+    WRITE = auto()
+    """It precedes the next push, so the servers need no copy of their own."""
+    DISCARD = auto()
+
+
+_ENDS = {Event.WRITE: State.NONE, Event.DISCARD: State.NONE}
+TRANSITIONS: dict[State, dict[Event, State]] = {
+    State.NONE: {Event.ANNOUNCE: State.ANNOUNCED, Event.COPY: State.COPIED},
+    State.ANNOUNCED: {Event.COPY: State.COPIED, Event.FINISH: State.NONE, Event.DISCARD: State.NONE},
+    State.COPIED: {Event.RESULT: State.COMPLETE, Event.FINISH: State.UNSETTLED, **_ENDS},
+    State.COMPLETE: {Event.SETTLE: State.SETTLED, Event.FINISH: State.UNSETTLED, **_ENDS},
+    State.SETTLED: _ENDS,
+    State.UNSETTLED: _ENDS,
+}
+"""Other events change nothing. So callers report what has happened, without knowing whether a checkpoint is pending."""
+
+
+class Pending:
+    """The training thread changes it. The thread that saves on SIGTERM reads `is_awaited`."""
+
+    def __init__(self) -> None:
+        self.state = State.NONE
+
+    def allows(self, event: Event) -> bool:
+        return event in TRANSITIONS[self.state]
+
+    def advance(self, event: Event) -> None:
+        self.state = TRANSITIONS[self.state].get(event, self.state)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a newer checkpoint will soon be in reserve."""
+        return self.state in (State.ANNOUNCED, State.COPIED, State.COMPLETE)
