@@ -211,7 +211,9 @@ OLD_VARIABLES = {"snapshot_dir": "KVSTORE_SNAPSHOT_DIR", "snapshot_every": "KVST
 """Aliases, which count where the variable in `ENVIRONMENT` is not set."""
 STATE_DIR = "KVSTORE_STATE_DIR"
 """Names a directory of one machine, so no launcher passes it on to another."""
-OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN", STATE_DIR)
+ALLOW_MISMATCH = "KVSTORE_ALLOW_MISMATCH"
+"""Turns the refusal of another model or other data into a warning."""
+OTHER_VARIABLES = ("KVSTORE_KERNELS", "KVSTORE_THREADS", "KVSTORE_TOKEN", STATE_DIR, ALLOW_MISMATCH)
 """Variables that are no settings of a job."""
 GOSSIP_PREFIX = "KVSTORE_GOSSIP_"
 REQUIRED = ("root_uri", "root_port", "num_workers", "num_servers")

@@ -205,6 +205,8 @@ class LocalSteps:
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
+        self.entered_at_finish = False
+        """Whether this worker has just caught up with others that have called `finish`."""
         self._catch_up = CatchUp(kv, self._fragments, settings.round_deadline)
         job_step = kv.participation.job_step
         if self._catch_up.is_behind and job_step is not None:
@@ -291,7 +293,7 @@ class LocalSteps:
         self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any]
     ) -> Mapping[Any, Any]:
         if self._catch_up.is_behind:
-            return self._catch_up_if_behind(arrays)
+            return self.catch_up(arrays)
         if self._fragments.first in starting and self._periodic.checkpoints.enabled:
             self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
@@ -319,14 +321,14 @@ class LocalSteps:
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
         last_step = self.schedule.common_step()
-        arrays = self._catch_up_if_behind(arrays)
+        arrays = self.catch_up(arrays)
         while self.steps < last_step:
             arrays = self.step(arrays)
 
         with self._synchronizing():
             pending = [fragment for fragment in self._fragments if fragment.pending is not None]
             arrays = self._end_rounds(pending, arrays, self._validate(arrays))
-            arrays = self._catch_up_if_behind(arrays)
+            arrays = self.catch_up(arrays)
             if self.steps > last_step:  # the others have finished without this worker, and have continued
                 return arrays
             if self._synced:
@@ -343,7 +345,7 @@ class LocalSteps:
                 fragment.start_round(weights, self.steps, self.frozen, borrow=True)
             record_round(self.kvstore, self.steps)
             arrays = self._end_rounds(fragments, arrays, weights)
-            return self._catch_up_if_behind(arrays)
+            return self.catch_up(arrays)
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
         """Begin a new run at this step count, from rank 0's arrays and a new outer optimizer. Every rank must call it.
@@ -503,6 +505,7 @@ class LocalSteps:
                 fragment.observe_first_step(weights)
             fragment.local_steps += 1
         self.schedule.count_step()
+        self.entered_at_finish = False
         self._phase = _Phase.TRAINING
 
     def _follow_fragments(self) -> None:
@@ -584,7 +587,13 @@ class LocalSteps:
         log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
         return arrays
 
-    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    @property
+    def is_behind(self) -> bool:
+        """Whether this worker has joined a running job or was late, and has yet to catch up."""
+        return self._catch_up.is_behind
+
+    def catch_up(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+        """Continue from the job's weights and step count if this worker is behind. `step` and `finish` call it."""
         if not self._catch_up.is_behind:
             return arrays
         return self._enter_rounds(arrays) or arrays
@@ -596,7 +605,7 @@ class LocalSteps:
         with held(), self._blocking(), self._waiting():
             entry = self._catch_up.enter(self.steps, self.schedule.length_adapts)
             self.catch_ups += 1
-            self.steps = entry.steps
+            self.steps, self.entered_at_finish = entry.steps, entry.is_final
             self._phase = _Phase.TRAINING
             self._follow_fragments()
             self._synced = entry.is_final or (self.schedule.is_at_round and self.schedule.rounds_synchronize_all)

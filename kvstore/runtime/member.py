@@ -102,7 +102,7 @@ class Member:
     round: the last round in which this process took part, which it reports when it returns.
     min_workers: the scheduler's `Config.min_workers`. incarnation: how many processes had this rank before.
     trains: this worker has begun to push. holds_model: it has weights that the servers lack.
-    report: returns the statistics to send with each heartbeat.
+    report: returns the statistics to send with each heartbeat. step: returns `Participation.step`.
     """
 
     config: Config
@@ -128,10 +128,12 @@ class Member:
     trains: bool = False
     holds_model: bool = False
     report: Callable[[], Report | None] = lambda: None
+    step: Callable[[], int | None] = lambda: None
 
     def __post_init__(self) -> None:
         self.waiting_text = f"no response yet from the scheduler at {self.scheduler}: it has not started, or has exited"
         self.peer_wait = PeerWait(self.config)
+        self._has_sent_step = False
         self._fingerprints: list[dict[str, list[float]]] = []
         self._events: list[Event] = []
         self._answered = False
@@ -219,7 +221,10 @@ class Member:
             self._lose_scheduler()
         elif self.state is JOINING and self.rank is None and now >= self._began + self._patience:
             self.drop_out(self._join_error())
-        if self.state in (LEFT, FAILED) or now - self._sent < self.config.heartbeat * self._pause:
+        is_due = now - self._sent >= self.config.heartbeat * self._pause
+        if self.incarnation and not self._has_sent_step and self.step() is not None:
+            is_due = self._has_sent_step = True  # from now on, the others must not finish without this joiner
+        if self.state in (LEFT, FAILED) or not is_due:
             return []
         self._sent = now
         if self.state is not JOINING:
@@ -231,7 +236,7 @@ class Member:
     def _beat(self, now: float) -> Beat:
         return Beat(
             trains=self.trains, holds_model=self.holds_model, activity=self.peer_wait.activity(now),
-            fingerprints=self._take_fingerprints(), report=self.report(),
+            fingerprints=self._take_fingerprints(), report=self.report(), step=self.step(),
         )  # fmt: skip
 
     def send_fingerprints(self, fingerprints: dict[str, list[float]]) -> None:

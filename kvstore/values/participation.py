@@ -18,6 +18,9 @@ class Entered(NamedTuple):
 class Participation:
     """`KVStore.participation`. This base class is that of a store with one worker, which misses no round."""
 
+    step: int | None = None
+    """The step count that this worker's heartbeats carry; see `kvstore.local_steps.last_step`."""
+
     @property
     def job_step(self) -> int | None:
         """The job's step when this worker last asked the servers, if they know it."""

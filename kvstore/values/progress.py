@@ -70,7 +70,9 @@ SCHEDULERS = "gradkv/schedulers"
 """Another: JSON with the position of each registered learning-rate scheduler at the last round."""
 SCHEDULE = "gradkv/round length"
 """Another: JSON with the choice of `sync_every="auto"`."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE)
+DESCRIPTION = "gradkv/description"
+"""Another: JSON with the description of the model, the data and the optimizer."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:

@@ -9,6 +9,8 @@ same outcome. A worker makes one call at a time, so once all are in different ca
 - An all-gather at a round waits for all workers that take part in rounds. A worker that is still entering may take
   part too. If it comes late, it gets the result without its own value. So does a worker that has missed the
   deadline of an all-gather at this round.
+- An all-gather of the last step ends early once a worker is at a later step. That step is then its only value.
+- A description of the job is answered at once if it comes from a replacement, or if it is that of the optimizer.
 
 The scheduler calls `follow` at every change of the roster.
 """
@@ -18,7 +20,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, cast
+
+import msgspec
 
 from kvstore.errors import (
     KVStoreError,
@@ -29,9 +33,11 @@ from kvstore.errors import (
     ProtocolError,
     listed_ranks,
 )
+from kvstore.group.description import Subject
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
+from kvstore.server.scheduler.descriptions import SUBJECTS, Descriptions, part_of
 from kvstore.server.scheduler.roster import Slot
-from kvstore.shared_types import SETTINGS_TOPIC, Failure, Frame
+from kvstore.shared_types import LAST_STEP_TOPIC, SETTINGS_TOPIC, Failure, Frame
 
 _CALLS_SHOWN = 8
 
@@ -123,6 +129,7 @@ class _Gathering:
 
     name: _Name
     began: float
+    last_step: int | None = None
     deadline: float = math.inf
     """When it completes without the workers that have not called."""
     calls: dict[int, _Call] = field(default_factory=dict)
@@ -152,6 +159,9 @@ class Collective:
         """The workers that have missed a deadline, for the last round in which some did."""
         self._settings: dict[str, list[_Values]] = {}
         """The values on which the workers agreed, for each topic that begins with `SETTINGS_TOPIC`."""
+        self._descriptions = Descriptions()
+        self._stepping: set[int] = set()
+        """The workers that have reported a step. Rounds wait for a joiner from then on, before its first push."""
 
     @property
     def waits(self) -> bool:
@@ -169,12 +179,16 @@ class Collective:
             name = _Name(None, None, request.turn)
         else:
             name = _Name(request.topic, request.round, request.turn)
+        if isinstance(request, AllGather) and request.topic in SUBJECTS:
+            part_of(request)  # an invalid one must not get into a gathering
+            if incarnation or request.topic == Subject.OPTIMIZER.topic:
+                return [self._description(request, incarnation).answer(request, is_late=True)]
         if incarnation and name.round is None:
             return [self._recorded_settings(request).answer(request, is_late=True)]
         if name.topic is None:
             self._next_barrier = max(self._next_barrier, request.turn + 1)
 
-        gathering = self._gatherings.setdefault(name, _Gathering(name, now))
+        gathering = self._gatherings.setdefault(name, _Gathering(name, now, _last_step_of(request)))
         earlier = gathering.calls.get(request.rank)
         is_repeat = earlier is not None and earlier.incarnation == incarnation
         if earlier is not None and is_repeat and earlier.request.sequence != request.sequence:
@@ -190,12 +204,26 @@ class Collective:
         gathering.calls[request.rank] = _Call(request, incarnation, now + request.timeout)
         if isinstance(request, AllGather) and request.deadline is not None and request.rank in self._awaited(gathering):
             gathering.deadline = min(gathering.deadline, now + request.deadline)
-        return self._settle_if_decided(gathering) or self._settle_deadlock()
+        answers = self._settle_earlier_ends()
+        if gathering.outcome is None:
+            answers += self._settle_if_decided(gathering)
+        return answers or self._settle_deadlock()
+
+    def note_step(self, rank: int, step: int) -> list[Answer]:
+        """A worker has reached this step. Tell those that want to end at an earlier one."""
+        self._stepping.add(rank)
+        answers: list[Answer] = []
+        for gathering in self._open():
+            if gathering.last_step is not None and gathering.last_step < step:
+                answers += self._settle(gathering, _Values([(rank, 0)], [str(step).encode()]))
+                gathering.missing.clear()  # the workers that have passed that step will never ask
+        return answers
 
     def follow(self, workers: Participants) -> list[Answer]:
         """Forget the calls of workers that take no part any more, and settle those that are decided now."""
         self._workers = workers
         live = workers.in_rounds | workers.entering
+        self._stepping &= live
         for gathering in list(self._gatherings.values()):
             gathering.missing &= live
             if gathering.outcome is None:
@@ -216,7 +244,8 @@ class Collective:
         for gathering in self._open():
             expires = min(call.expires for call in gathering.calls.values())
             if gathering.name.round is not None and now >= gathering.deadline:
-                self._absent = {gathering.name.round: self._workers.in_rounds - gathering.calls.keys()}
+                expected = self._workers.in_rounds | self._stepping
+                self._absent = {gathering.name.round: expected - gathering.calls.keys()}
                 answers += self._settle_if_decided(gathering)
             elif now >= expires:
                 answers += self._settle(gathering, self._timeout_error(gathering, expires))
@@ -231,7 +260,25 @@ class Collective:
     def _awaited(self, gathering: _Gathering) -> Set[int]:
         if gathering.name.round is None:
             return self._workers.original
-        return self._workers.in_rounds - self._absent.get(gathering.name.round, set())
+        awaited = self._workers.in_rounds
+        if gathering.last_step is not None:
+            awaited = awaited | self._stepping
+        return awaited - self._absent.get(gathering.name.round, set())
+
+    def _settle_earlier_ends(self) -> list[Answer]:
+        ends = [(one.last_step, min(one.calls)) for one in self._open() if one.last_step is not None]
+        if len(ends) < 2:
+            return []
+        step, rank = max(ends)
+        return self.note_step(rank, step)
+
+    def _description(self, request: AllGather, incarnation: int) -> _Values:
+        if not incarnation:
+            self._descriptions.record(request)
+        part = self._descriptions.compare(request)
+        if part is None:
+            return _Values()
+        return _Values([(request.rank, 0)], [msgspec.json.encode(part)])
 
     def _recorded_settings(self, request: Barrier | AllGather) -> _Values:
         """A replacement repeats its script's start, so any settings that the job has had are right for it."""
@@ -255,6 +302,9 @@ class Collective:
             self._latest_round = round
         if topic is not None and topic.startswith(SETTINGS_TOPIC) and len(values.frames) == 1:
             self._settings.setdefault(topic, []).append(values)
+        if topic in SUBJECTS:
+            root, _ = values.ranks[0]
+            self._descriptions.record(cast(AllGather, gathering.calls[root].request))
         return self._settle(gathering, values)
 
     def _values(self, gathering: _Gathering) -> _Values:
@@ -273,6 +323,9 @@ class Collective:
 
     def _settle_deadlock(self) -> list[Answer]:
         """Fail all calls if every awaited worker waits in one, since none can complete."""
+        at_rounds = [gathering for gathering in self._open() if gathering.name.round is not None]
+        if len({gathering.last_step is None for gathering in at_rounds}) > 1:
+            return []  # the next heartbeat brings the workers that want to end to the others' round
         awaited: set[int] = set()
         waiting: dict[int, _Name] = {}
         for gathering in self._open():
@@ -332,3 +385,12 @@ class Collective:
             return False
         # A caller repeats its request, after a lost connection, until its own timeout.
         return now > max(call.expires for call in gathering.calls.values())
+
+
+def _last_step_of(request: Barrier | AllGather) -> int | None:
+    if isinstance(request, Barrier) or not request.topic.startswith(LAST_STEP_TOPIC):
+        return None
+    try:
+        return int(request.value)
+    except ValueError:
+        raise ProtocolError(f"worker {request.rank} sent no number as its last step") from None

@@ -312,6 +312,8 @@ class Membership:
         if message.trains and not slot.has_entered:
             slot.has_entered = True
             actions += self.update_collectives()
+        if message.step is not None:
+            actions += self._answer(self._collective.note_step(slot.rank, message.step))
         return [Send(slot.node, self.roster()), *actions]
 
     def _tick_running(self, now: float) -> list[Action]:

@@ -118,9 +118,10 @@ class Activity(StrEnum):
 class Beat(Tagged, frozen=True, kw_only=True, tag="beat"):
     """Heartbeat. The answer is a `Roster`. `trains`: this worker of a job with servers has pushed something.
     `holds_model`: it has weights that the servers lack, and which a replacement could get only from a checkpoint.
-    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`."""
+    `fingerprints`: of its first pushes, sent once; see `group/identical_batches.py`. `step`: of its local steps."""
 
     trains: bool = False
+    step: Count | None = None
     holds_model: bool = False
     activity: Activity = Activity.BUSY
     fingerprints: dict[str, list[float]] = {}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import ProtocolError
+from kvstore.group.description import Subject
 from kvstore.network.messages import Ack, AllGather, AllGathered, Barrier, Failed, Gone
 from kvstore.server.scheduler.collective import Answer, Collective, Participants
-from kvstore.shared_types import Role
+from kvstore.shared_types import LAST_STEP_TOPIC, Role
 from tests.simulator.invariants import check
 
 LOST = Gone(Role.WORKER, 2, True, 15.5)
@@ -279,3 +280,32 @@ def test_barrier_of_the_original_workers_is_no_deadlock_with_a_waiting_replaceme
     assert collective.call(barrier(0), 0.0) == []
     assert collective.call(barrier(1), 0.0) == acks(0, 1)
     check(collective)
+
+
+def ends_at(rank, step):
+    return gather(rank, str(step), topic=f"{LAST_STEP_TOPIC}{step}", round=3, sequence=step)
+
+
+def test_a_worker_that_wants_to_end_learns_of_each_later_step():
+    collective = Collective(2)
+    assert collective.call(ends_at(0, 33), 0.0) == collective.note_step(1, 33) == []
+    assert [values_of(answer) for answer in collective.note_step(1, 34)] == [[(1, "34")]]
+    assert collective.call(ends_at(1, 36), 0.0) == []
+    assert [values_of(answer) for answer in collective.call(ends_at(0, 34), 0.0)] == [[(1, "36")]]
+    assert [values_of(answer) for answer in collective.call(ends_at(0, 36), 0.0)] == [[(0, "36"), (1, "36")]] * 2
+
+
+def test_the_end_waits_for_a_joiner_from_its_first_step_until_it_is_gone():
+    collective = Collective(1)
+    collective.follow(Participants({0}, entering={1}))
+    assert len(collective.call(ends_at(0, 30), 0.0)) == 1
+    assert collective.note_step(1, 31) == collective.call(ends_at(0, 33), 0.0) == []
+    assert [values_of(answer) for answer in collective.follow(Participants({0}))] == [[(0, "33")]]
+
+
+@pytest.mark.parametrize("topic", [f"{LAST_STEP_TOPIC}3", Subject.DATA.topic])
+def test_a_value_that_the_scheduler_has_to_read_is_checked(topic):
+    collective = Collective(2)
+    with pytest.raises(ProtocolError, match="worker 0 sent"):
+        collective.call(gather(0, "[", topic=topic), 0.0)
+    assert not collective.waits

@@ -1,0 +1,163 @@
+"""What a job trains, in a few kilobytes, and the rules by which two such descriptions differ. Pure.
+
+A description has one `Part` for each `Subject`. Only names that both sides have are compared. So a side leaves out what
+it cannot know, such as quantized weights, or a setting that its version of a library lacks.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from typing import Any, Literal
+
+import msgspec
+
+from kvstore.config import ALLOW_MISMATCH
+from kvstore.errors import CheckpointError, MismatchError
+from kvstore.group.group import Gathered, Group
+from kvstore.group.mismatch import abridged
+
+log = logging.getLogger("kvstore")
+
+_ROUNDING = 2**-7
+"""Twice the relative error of bfloat16, the coarsest format whose weights are compared."""
+_DECODING = 0.02
+"""How much the mean of an image or a recording may depend on the library that has decoded it."""
+_DIFFERENCES_SHOWN = 4
+_CHARACTERS_KEPT = 120
+
+
+class Subject(StrEnum):
+    CONFIGURATION = "model configuration"
+    WEIGHTS = "frozen model"
+    DATA = "data"
+    OPTIMIZER = "optimizer"
+    """Its differences are only reported, so no worker waits for another's part."""
+
+    @property
+    def topic(self) -> str:
+        return f"the description of the {self}"
+
+
+_REMEDIES = {
+    Subject.CONFIGURATION: "Use the same model and adapter settings, and number the labels in a sorted order",
+    Subject.WEIGHTS: "Load the same base model, and call torch.manual_seed(0) before you create it and its adapters",
+    Subject.DATA: "Use the same files and tokenizer, seed every split and shuffle, and number labels in a sorted order",
+}
+
+
+class Part(msgspec.Struct, omit_defaults=True):
+    """Attributes:
+        settings: results of `as_text`, which must be equal.
+        by_size: more settings, under a name for the machine's size. Machines of other sizes count other steps.
+        weights: a few values of each tensor, which may be rounded differently.
+        samples: for each field of the data, a checksum (int) or a mean (float) of each sample that was read.
+        accepts: the process has `ALLOW_MISMATCH`.
+    """  # fmt: skip
+
+    settings: dict[str, str] = {}
+    by_size: dict[str, dict[str, str]] = {}
+    weights: dict[str, list[float]] = {}
+    samples: dict[str, list[int | float]] = {}
+    accepts: bool = False
+
+
+class _Saved(msgspec.Struct):
+    """The format in checkpoints, as JSON."""
+
+    format: Literal[1]
+    parts: dict[Subject, Part]
+
+
+def encode(parts: Mapping[Subject, Part]) -> str:
+    return msgspec.json.encode(_Saved(1, dict(parts))).decode()
+
+
+def decode(text: str) -> dict[Subject, Part]:
+    """The text is empty for a checkpoint without a description. Raises CheckpointError."""
+    if not text:
+        return {}
+    try:
+        return msgspec.json.decode(text, type=_Saved).parts
+    except msgspec.DecodeError as error:
+        raise CheckpointError(f"the checkpoint's description cannot be read ({error}): upgrade gradkv") from error
+
+
+def as_text(value: Any) -> str:
+    """Return a setting in a form that does not depend on the order of a dict, or on the type of a number."""
+    if isinstance(value, float):
+        return f"{value:.9g}"
+    if isinstance(value, Mapping):
+        value = dict(sorted((str(key), item) for key, item in value.items()))
+    return abridged(json.dumps(value, default=str), _CHARACTERS_KEPT)
+
+
+def differences(own: Part, other: Part) -> list[str]:
+    found = _different_settings(own.settings, other.settings)
+    for size in own.by_size.keys() & other.by_size.keys():
+        found += _different_settings(own.by_size[size], other.by_size[size])
+    for name, values in own.weights.items():
+        if not _are_same_weights(values, other.weights.get(name, [])):
+            found.append(f"other values in {name!r}")
+    for name, samples in own.samples.items():
+        are_same = list(map(_is_same_sample, samples, other.samples.get(name, [])))
+        if not all(are_same):
+            found.append(f"another {name} in {are_same.count(False)} of {len(are_same)} compared samples")
+    return found
+
+
+def report(subject: Subject, who: str, own: Part, whose: str, other: Part) -> str:
+    """Return a sentence on how `own` differs, or ''."""
+    found = differences(own, other)
+    if not found:
+        return ""
+    if len(found) > _DIFFERENCES_SHOWN:
+        found[_DIFFERENCES_SHOWN:] = [f"and {len(found) - _DIFFERENCES_SHOWN} more"]
+    return f"the {subject} of {who} differs from that of {whose}: it has {'; '.join(found)}"
+
+
+def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: str = "") -> None:
+    """Act on a result of `report`. Raises MismatchError."""
+    if not text:
+        return
+    if is_accepted or subject is Subject.OPTIMIZER:
+        log.warning("%s%s", text, alternative)
+        return
+    raise MismatchError(f"{text}. {_REMEDIES[subject]}{alternative}. {ALLOW_MISMATCH}=1 accepts the difference")
+
+
+def compare_in(group: Group, subject: Subject, own: Part, member: str = "rank") -> Gathered[Part]:
+    """Compare the parts of a group's ranks with the root's, and return them.
+
+    Raises MismatchError on all ranks. A worker that has joined a running job raises it alone.
+    """
+    parts: Gathered[Part] = group.all_gather(own, subject.topic, Part)
+    if parts.is_late:
+        for job in parts.values():
+            refuse_or_warn(subject, report(subject, f"{member} {group.rank}", own, "the job", job), own.accepts)
+        return parts
+    is_accepted = any(part.accepts for part in parts.values())
+    for rank, part in parts.items():
+        text = report(subject, f"{member} {rank}", part, f"{member} {parts.root}", parts[parts.root])
+        refuse_or_warn(subject, text, is_accepted)
+    return parts
+
+
+def _different_settings(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
+    return [f"{name}={value}, not {other[name]}" for name, value in own.items() if other.get(name, value) != value]
+
+
+def _are_same_weights(own: Sequence[float], other: Sequence[float]) -> bool:
+    # A weight that was computed, as by merging an adapter, has the rounding error of a typical one even if it is small.
+    typical = math.hypot(*own) / math.sqrt(len(own) or 1)
+    tolerance = typical * _ROUNDING / 2 + 1e-7  # float16 has no smaller numbers
+    return all(math.isclose(a, b, rel_tol=_ROUNDING, abs_tol=tolerance) for a, b in zip(own, other, strict=False))
+
+
+def _is_same_sample(own: int | float, other: int | float) -> bool:
+    if isinstance(own, float) and isinstance(other, float):
+        return math.isclose(own, other, rel_tol=_DECODING)
+    return own == other

@@ -1,0 +1,98 @@
+"""`LastStep`: brings workers whose loops have ended at different steps to one step, where they can finish together.
+
+A worker that wants to finish tells the scheduler its step. The answer is that step once all workers are there, or a
+later one as soon as any worker has passed it (`server/scheduler/collective.py`). The worker then counts *idle* steps
+up to that one, so that the others' rounds complete, and asks again. DDP's `Join` treats uneven inputs in the same way.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from kvstore.errors import ConfigError, OperationTimeoutError
+from kvstore.local_steps.diloco import LocalSteps
+from kvstore.shared_types import LAST_STEP_TOPIC
+
+log = logging.getLogger("kvstore")
+
+_NEWS_SECONDS = 3.0
+"""Added to a `round_deadline`, because the scheduler learns the workers' steps from their heartbeats."""
+
+
+class LastStep:
+    """`is_early`: this worker is counting idle steps, because another one has trained further."""
+
+    def __init__(self, local: LocalSteps) -> None:
+        self._local = local
+        self._kv = local.kvstore
+        self.reset()
+
+    def reset(self) -> None:
+        """Call it before the step count is set, as by a checkpoint."""
+        self.is_early = False
+        self._kv.participation.step = None
+        self._finishes = 0
+        """At this step. It pairs up the calls of a joiner, which may have missed the first, with the others'."""
+        self._has_asked = False
+
+    def before_step(self) -> None:
+        """The step is reported before it is counted, since its round may wait for a worker that wants to finish."""
+        if not self._local.is_behind:
+            self._kv.participation.step = self._local.schedule.next_step(self._local.steps)
+        self._finishes, self._has_asked = 0, False
+
+    def after_step(self) -> None:
+        self._kv.participation.step = self._local.steps
+
+    def reach(self, idle_step: Callable[[], None]) -> None:
+        """Return when all workers are at this one's step. `after_finish` has to follow the last round."""
+        local = self._local
+        target = local.steps
+        while self._kv.num_workers > 1:
+            while local.steps < max(target, local.schedule.common_step()):
+                idle_step()
+            others_have_finished = local.entered_at_finish and not self._finishes
+            if others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
+                break
+            self._has_asked = True
+            target = self._furthest(local.steps, f"finish {self._finishes + 1}")
+            if target == local.steps:
+                break
+            if not self.is_early:
+                self.is_early = True
+                text = "rank %d has ended its loop at step %d, and asks the others to stop after their next round"
+                log.warning(text, self._kv.rank, local.steps)
+            if local.round_deadline is not None:  # following the heartbeats, it could be late for every round
+                target = local.schedule.grid.next_start(target - 1)
+        self.is_early = False
+
+    def after_finish(self) -> None:
+        self._finishes += 1
+        self._has_asked = False
+
+    def check_all_close(self) -> None:
+        """Raise ConfigError if the others train on. They would wait for this worker's round, and it for them."""
+        local, schedule = self._local, self._local.schedule
+        if self._kv.num_workers == 1 or local.is_behind or self._finishes:
+            return
+        step = local.steps
+        while (furthest := self._furthest(step, "close")) > step:
+            step = furthest
+            if any(schedule.last_start(fragment, step) > local.steps for fragment in range(schedule.fragments)):
+                raise ConfigError(
+                    f"rank {self._kv.rank} has given up its training at step {local.steps} to begin another, but the "
+                    "other workers train on, so it has to leave the job. If it ran out of memory, as under "
+                    "auto_find_batch_size, start it again with a smaller batch size"
+                )
+
+    def _furthest(self, step: int, call: str) -> int:
+        self.after_step()  # the last call of `step` may have been refused
+        deadline = None
+        if self._local.round_deadline is not None and self._kv.checkpoints.workers_replaceable:
+            deadline = self._local.round_deadline + _NEWS_SECONDS
+        try:
+            steps = self._kv.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
+        except OperationTimeoutError as error:
+            raise OperationTimeoutError(f"{error}. Call finish() on every rank", **error.facts) from None
+        return int(max([step, *steps.values()]))
