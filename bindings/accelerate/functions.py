@@ -14,6 +14,7 @@ from kvstore.bindings.accelerate import checks, internals
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp, step_for_all_processes
 from kvstore.bindings.accelerate.extension import Extension
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
+from kvstore.bindings.accelerate.state import include_state
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -75,7 +76,12 @@ def compress_gradients(
     if isinstance(extension.cycles.get(module), LocalTraining):
         raise ConfigError("this model uses local steps, which compress what they send: remove compress_gradients")
     remedy = "pass the model that accelerator.prepare returned" if accelerator.num_processes > 1 else checks.LAUNCH
-    if compressor.start(Training(model, accelerator.device, remedy)):
+    prepared = internals.prepared(accelerator)
+    schedulers = [wrapper.scheduler for wrapper in prepared.schedulers]
+    training = Training(
+        model, accelerator.device, remedy, optimizers=lambda: prepared.optimizers, schedulers=schedulers
+    )
+    if compressor.start(training):
         extension.add(module, compressor)
         _skip_later_broadcasts(accelerator, model)
         stand_in_for_ddp(extension.patches, accelerator, model, compressor)
@@ -124,7 +130,7 @@ def use_local_steps(
     `accelerator.prepare` and before `accelerator.load_state`. Call `finish` on the result after the last step, or
     train on the loader of its `share_data`. In a single process it only logs a warning.
 
-    Periodic checkpoints include the prepared optimizers and schedulers.
+    Periodic checkpoints include the prepared optimizers and schedulers, and all else that `save_state` would.
 
     Args:
         model, optimizer: what `accelerator.prepare` returned. Of several optimizers, pass the one that steps last.
@@ -179,6 +185,7 @@ def use_local_steps(
         for scheduler in internals.prepared(accelerator).schedulers:
             register_scheduler(scheduler)
         internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
+        include_state(accelerator, cycle, extension.patches)
     return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 
 
@@ -187,6 +194,7 @@ class LocalStepsHandle:
 
     def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
         self._cycle = local
+        self._loader: JobLoader | None = None
         self._steps = 0
         self._accelerator = accelerator
         self._extension = extension = Extension.of(accelerator)
@@ -199,6 +207,11 @@ class LocalStepsHandle:
     def steps(self) -> int:
         """The number of optimizer steps so far, those before `accelerator.load_state` included."""
         return self._steps if self._cycle is None else self._cycle.local.steps
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether another machine has ended its loop, and waits in `finish`. The loader of `share_data` then ends."""
+        return self._cycle is not None and self._cycle.local.should_stop
 
     @property
     def local(self) -> LocalSteps | None:
@@ -245,17 +258,21 @@ class LocalStepsHandle:
         for prepared in internals.prepared(accelerator).schedulers:
             if prepared.step_with_optimizer and is_schedule(prepared.scheduler):
                 cycle.local.schedules.drive(prepared.scheduler, position)
-        return JobLoader(accelerator, shared, self._extension.before_training, self.finish)
+        self._loader = JobLoader(accelerator, shared, self._extension.before_training, cycle)
+        return self._loader
 
     def finish(self) -> None:
         """Synchronize now, so that all processes have one model. Call it on every process; training may continue."""
         if self._cycle is not None:
             self._extension.before_training()
             self._cycle.finish()
+        if self._loader is not None:  # as the machines have done that did not leave their last pass early
+            self._loader.finish_at_last_step()
 
     def _before_step(self) -> None:
         if self._cycle is not None:
             self._extension.before_training()
+            self._cycle.begin_step()  # without a `JobLoader`, this is the first sign of the next step
             if self._cycle.uneven_settings and self._cycle.local.group_spans_replicas:
                 self._decouple_loader(self._cycle.uneven_settings[0])
             self._cycle.local.schedules.before_update()

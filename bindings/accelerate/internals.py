@@ -3,6 +3,7 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `_models`, `_optimizers`, `_schedulers`, `_dataloaders` | read | nothing else lists what `prepare` has returned |
+| `_custom_objects`, `register_for_checkpointing` | read; wrapped | nothing else lists those objects |
 | `load_state` | wrapped | its hook runs before the model is loaded |
 | `log`, `free_memory`, `prepare_optimizer`, `prepare_model`, `prepare_scheduler` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
@@ -38,7 +39,7 @@ _WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
 
 def check(accelerator: Any) -> None:
     """Raise NotSupportedError if this version of accelerate lacks one of the members."""
-    require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "ddp_handler")
+    require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "ddp_handler", "_custom_objects")
     require(
         "accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher", "data_loader.BatchSamplerShard"
     )
@@ -86,6 +87,10 @@ class Prepared(NamedTuple):
 
 def prepared(accelerator: Any) -> Prepared:
     return Prepared(*(getattr(accelerator, name) for name in _PREPARED))
+
+
+def custom_objects(accelerator: Any) -> list[Any]:
+    return list(accelerator._custom_objects)
 
 
 def dispatches_batches(loader: Any) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader
 
 from kvstore.bindings.accelerate import internals
+from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.torch.local_steps.shared_loader import LOADER_OPTIONS, DataSettings, SharedLoader
 from kvstore.errors import ConfigError
 
@@ -17,12 +18,16 @@ class JobLoader:
     """A `SharedLoader` whose batches are on the accelerator's device, and whose last pass ends with `finish`."""
 
     def __init__(
-        self, accelerator: Any, shared: SharedLoader, before_pass: Callable[[], None], finish: Callable[[], None]
+        self,
+        accelerator: Any,
+        shared: SharedLoader,
+        before_pass: Callable[[], None],
+        cycle: LocalTraining,
     ) -> None:
         self._accelerator = accelerator
         self._shared = shared
         self._before_pass = before_pass
-        self._finish = finish
+        self._cycle = cycle
         self._has_finished = False
 
     def __getattr__(self, name: str) -> Any:
@@ -37,14 +42,19 @@ class JobLoader:
         accelerator = self._accelerator
         self._before_pass()
         for batch in self._shared:
+            self._cycle.begin_step()
             if accelerator.device_placement:
                 utils = sys.modules["accelerate.utils"]
                 yield utils.send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             else:
                 yield batch
-        if self._shared.is_done and not self._has_finished:
+        self.finish_at_last_step()
+
+    def finish_at_last_step(self) -> None:
+        """Finish once. A pass that another machine has stopped does not: the script's own `finish` follows there."""
+        if self._cycle.local.steps >= self._shared.total_steps and not self._has_finished:
             self._has_finished = True
-            self._finish()
+            self._cycle.finish()
 
 
 class SingleProcessLoader:

@@ -27,12 +27,16 @@ from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
 from kvstore.bindings.torch.ddp.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
 from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_step
 from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.description.job import accepts_mismatch
+from kvstore.bindings.torch.description.model import describe_configuration
+from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.parameters import has_elements
 from kvstore.bindings.torch.sharding import parameter_groups
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError
+from kvstore.group.description import Subject, compare_in
 from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")
@@ -61,7 +65,17 @@ class Compressor(LifeCycle):
 
     def start(self, training: Training) -> bool:
         self._device = training.device
-        return self.attach(training.model, training.remedy)
+        if not self.attach(training.model, training.remedy):
+            return False
+        everyone = self.job_channel()
+        if everyone is not None:
+            configuration, hyperparameters = describe_configuration(training.model), Hyperparameters()
+            configuration.accepts = accepts_mismatch()
+            compare_in(everyone, Subject.CONFIGURATION, configuration)
+            if training.optimizers is not None:
+                hyperparameters.add([*training.optimizers(), *training.schedulers])
+            compare_in(everyone, Subject.OPTIMIZER, hyperparameters.describe(size="any"))  # all take the same steps
+        return True
 
     def attach(self, model: nn.Module, remedy: str) -> bool:
         """Register a hook on a DDP wrapper or an HSDP model, unless it has this one. See `start` and `Training`.
@@ -121,6 +135,11 @@ class Compressor(LifeCycle):
         """If `needs_after_backward`, call it after each backward pass whose gradients DDP would have averaged."""
         assert isinstance(self._hook, CodecHook)
         self._hook._average_over_job()
+
+    def job_channel(self) -> JobChannel | None:
+        """Return a channel among all processes, if the gradients are averaged over the machines of `gradkv launch`."""
+        job = find_job() if self._spans_groups else None
+        return None if job is None else JobChannel(job, job.rail())
 
     def expect_run(self, first_step: int, last_step: float, accumulation_steps: int, shares_data: bool) -> None:
         """Check that all machines of a `gradkv launch` job are about to take the same steps. Every process calls it.

@@ -41,6 +41,8 @@ class Training:
     """Returns the framework's current optimizers, with their wrappers. None: the binding does not know them."""
     ddp: Sequence[nn.Module] | None = None
     """The DDP wrapper around the model, if there is one. None: the binding does not know."""
+    schedulers: Sequence[Any] = ()
+    """Gradient compression compares them between machines. Local steps get theirs by `register`."""
 
 
 class LifeCycle(ABC):

@@ -6,9 +6,11 @@ and go. `LocalTraining` makes up the difference for all frameworks. A binding ca
 1. `start`, which joins the job.
 2. `register`, so that periodic checkpoints have the optimizers, and the schedulers follow the job's step.
 3. `share_data`, if the user has asked for it.
-4. `resumes_from_framework`, and `restore` if that says so.
+4. `include_framework_state`.
+5. `resumes_from_framework`, and `restore` if that says so.
 
-From then on it copies `local.steps` into the framework's counter, since the job's step may jump.
+From then on it copies `local.steps` into the framework's counter, since the job's step may jump. It calls
+`begin_step` before each step, and ends the framework's loop if `local.should_stop`.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ import torch
 import torch.distributed as dist
 
 from kvstore import joined, store_name
+from kvstore.bindings.frameworks.framework_state import FrameworkState
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
@@ -36,7 +39,7 @@ from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.parameters import Exclusion
 from kvstore.bindings.torch.sharding import independent_replicas
 from kvstore.bindings.torch.store import open_store
-from kvstore.errors import ConfigError, ParameterError, nearest_first
+from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
 from kvstore.store import KVStore
 
@@ -90,6 +93,8 @@ class LocalTraining(LifeCycle):
         self.replica_size: int | None = settings.get("replica_size")
         self.loader: SharedLoader | None = None
         self.unfinished = False
+        self._framework_state: FrameworkState | None = None
+        self._follows_round = False
         self._open: list[LocalSteps] = []
         """Holds `local` until another run closes it."""
 
@@ -115,7 +120,8 @@ class LocalTraining(LifeCycle):
 
     def start(self, training: Training, **defaults: Any) -> bool:
         """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
-        self.loader = None
+        self.loader = self._framework_state = None
+        self._follows_round = False
         if not self.has_store:
             warn_of_single_process(training.remedy)
             return False
@@ -140,6 +146,18 @@ class LocalTraining(LifeCycle):
     def register(self, stateful_objects: Iterable[Any]) -> None:
         """Include the framework's optimizers and schedulers in periodic checkpoints, and load their state from one."""
         self.local.register_missing_state(*stateful_objects)
+
+    def is_registered(self, stateful: Any) -> bool:
+        return self.local._is_registered(stateful)
+
+    def add_hyperparameters(self, settings: Mapping[str, Any]) -> None:
+        """Warn at the first step if these settings of the framework differ from the job's."""
+        self.local._steps.hyperparameters.add_settings(settings)
+
+    def include_framework_state(self, parts: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
+        """Put the result of `parts` into periodic checkpoints. Return that of the one which this replica continues."""
+        self._framework_state = FrameworkState(self.local._link, self.local.replica_group, parts)
+        return self._framework_state.register()
 
     def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:
         """Arguments and errors: as `LocalSteps.share_data`."""
@@ -188,38 +206,6 @@ class LocalTraining(LifeCycle):
         """Raise MismatchError unless the frameworks of all replicas have these settings. Every process calls it."""
         self._in_worker(lambda store: store.group.check_settings("Trainer", settings))
 
-    def check_vote(self, option: str, is_used: bool) -> None:
-        """Check that all replicas can call `any_replica` at each round, for `option`. Every process calls it.
-
-        Raises:
-            MismatchError: only some replicas use the option.
-            ConfigError: a replica might miss a vote.
-        """
-        self.check_settings({option: is_used})
-        if not is_used:
-            return
-        conflicts = self.uneven_settings
-        if self._in_worker(lambda store: store.checkpoints.workers_replaceable):
-            for name, default in (("delay", 0), ("fragments", 1)):
-                if self._settings.get(name) not in (None, default):
-                    conflicts.append(f"{name} in a job that workers can join")
-            if self.sync_every == "auto" and self._settings.get("delay") is None:
-                conflicts.append("the delay of sync_every='auto' in a job that workers can join (delay=0 has none)")
-        if conflicts:
-            raise ConfigError(
-                f"{option} decides on each machine, and with {conflicts[0]} the machines cannot agree on a step at "
-                "which to stop: remove one of the two"
-            )
-
-    def any_replica(self, value: bool, topic: str) -> bool:
-        """Return whether any replica has passed True. Every process calls it after the step of a round."""
-
-        def gather(store: KVStore) -> bool:
-            group = store.group_at_round() if store.checkpoints.workers_replaceable else store.group
-            return any(group.all_gather(value, topic, bool).values())
-
-        return self._in_worker(gather)
-
     def _in_worker(self, action: Callable[[KVStore], Result]) -> Result:
         """Call `action` in the replica's first process. All of its processes get the result, or the error."""
         replica, store = self.local.replica_group, None
@@ -242,9 +228,16 @@ class LocalTraining(LifeCycle):
             for ddp in ddp_around(model):
                 self.local.add_ddp(ddp)
 
+    def begin_step(self) -> None:
+        """The framework is done with the last step. Further calls within one step do nothing."""
+        follows_round, self._follows_round = self._follows_round, False
+        if self._framework_state is not None:
+            self._framework_state.begin_step(follows_round)
+
     def step(self) -> None:
         self.unfinished = True
         self.local.step()
+        self._follows_round = self.is_at_round
 
     def finish(self) -> None:
         self.local.finish()
@@ -267,6 +260,7 @@ class LocalTraining(LifeCycle):
 
     def restore(self, directory: Path | None, steps: int, strict: bool) -> None:
         """A replica that is a process group of its own may lack its files. All then continue from the first one's."""
+        self._forget_framework_state()
         if directory is None:
             with tempfile.TemporaryDirectory(prefix="no-checkpoint.") as empty:
                 self.restore(Path(empty), steps, strict)
@@ -302,6 +296,7 @@ class LocalTraining(LifeCycle):
 
     def restore_dict(self, state: Mapping[str, Any] | None, steps: int = 0) -> None:
         """As `restore`: a replica that is a process group of its own may have no state, or that of another step."""
+        self._forget_framework_state()
         has_state, strict = state is not None, self.local.group_spans_replicas
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
@@ -313,6 +308,10 @@ class LocalTraining(LifeCycle):
             self.unfinished = True
         else:
             self._restart("the checkpoint", steps)
+
+    def _forget_framework_state(self) -> None:
+        if self._framework_state is not None:
+            self._framework_state.forget()
 
     def _restart(self, source: str, steps: int) -> None:
         log.warning(

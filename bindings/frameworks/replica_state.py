@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.paged import load_state_dict
 from kvstore.bindings.torch.parameters import is_sharded
 from kvstore.compat.torch_files import load_pickled
 from kvstore.errors import CheckpointError
@@ -48,4 +49,4 @@ class ReplicaState(NamedTensors):
             )
         for name, part in self._parts.items():
             if name in saved:  # the scaler comes and goes with float16
-                part.load_state_dict(saved[name])
+                load_state_dict(part, saved[name])

@@ -7,17 +7,19 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+import torch
+
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
-from kvstore.bindings.frameworks.patches import Patches
+from kvstore.bindings.frameworks.patches import Patches, require
 from kvstore.bindings.huggingface.base import CommunicationCallback
-from kvstore.bindings.huggingface.internals import callbacks_of
+from kvstore.bindings.huggingface.internals import callbacks_of, optimizers_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.bindings.torch.ddp.buckets import Patterns
-from kvstore.bindings.torch.ddp.job import find_job
+from kvstore.bindings.torch.ddp.job import JobChannel, find_job
 from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
@@ -58,6 +60,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
                 this version of transformers lacks something that the callback needs.
             ConfigError: DDP has a communication hook already, FSDP2 has no replicas, or several processes have no
                 process group.
+            MismatchError: the machines differ in their steps, or in `average_tokens_across_devices`.
         """
         self._close()
         run = self._new_run(state)
@@ -69,18 +72,52 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         checks.check_compression(trainer.accelerator, trainer.model_wrapped)
         if run.resumed_from is not None:
             checks.check_compression_resumes(trainer.accelerator)
-        if self._cycle.start(Training(trainer.model_wrapped, args.device, checks.LAUNCH)):
+        training = Training(
+            trainer.model_wrapped,
+            args.device,
+            checks.LAUNCH,
+            optimizers=partial(optimizers_of, trainer),
+            schedulers=[trainer.lr_scheduler],
+        )
+        if self._cycle.start(training):
             stand_in_for_ddp(run, trainer.accelerator, trainer.model_wrapped, self._cycle)
             self._cycle.expect_run(
                 state.global_step, state.max_steps, args.gradient_accumulation_steps, self._share_data
             )
             if run.resumed_from is not None:
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
+            everyone = self._cycle.job_channel()
+            if everyone is not None:
+                _count_tokens_of_job(run, trainer, everyone)
             self._extend(run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Leave the Trainer as it was. The hook stays on the model, for the next call of `train`."""
         self._close()
+
+
+def _count_tokens_of_job(patches: Patches, trainer: Any, everyone: JobChannel) -> None:
+    """Extend `average_tokens_across_devices` from this machine to the job, so that all tokens have the same weight.
+
+    The Trainer divides the loss by its machine's tokens, and multiplies it by its machine's processes. So it is given
+    the number of tokens that the machine would have if the job's were spread evenly over all processes.
+    """
+    is_wanted = bool(trainer.args.average_tokens_across_devices)
+    everyone.check_settings("CompressionCallback", {"average_tokens_across_devices": is_wanted})
+    if not is_wanted:
+        return
+    processes = trainer.accelerator.num_processes
+
+    def get_batch_samples(method: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, Any]:
+        batches, machine_tokens = method(*args, **kwargs)
+        if machine_tokens is None:  # the loss is a mean over the batch
+            return batches, None
+        shares = everyone.all_gather(float(machine_tokens) / processes, "the tokens of a step", float)
+        tokens_per_process = sum(shares.values()) / everyone.size
+        return batches, torch.tensor(tokens_per_process * processes, dtype=torch.float32, device=trainer.args.device)
+
+    require("transformers", trainer, "get_batch_samples")
+    patches.wrap(trainer, "get_batch_samples", get_batch_samples)
 
 
 def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:

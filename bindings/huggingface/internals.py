@@ -12,7 +12,8 @@
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
 | `callback_handler` | read, and given a new scheduler | nothing else lists the callbacks |
-| its events, and an `EarlyStoppingCallback`'s | wrapped | no callback is sure to run after the others |
+| its `on_step_begin` | wrapped | no callback is sure to run before the others |
+| `_initial_num_input_tokens_seen` | set | the throughput counts the tokens since |
 | `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
 
 `kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
@@ -20,6 +21,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -54,9 +56,16 @@ def has_own_scheduler(trainer: Any) -> bool:
 
 def replace_scheduler(trainer: Any, steps: int) -> None:
     """Have a Trainer that is about to take its first step create its scheduler again, for so many steps."""
+    for group in trainer.optimizer.param_groups:
+        if "initial_lr" in group:  # many schedulers scale the present rate, which the first one has scaled already
+            group["lr"] = copy.deepcopy(group["initial_lr"])
     trainer.lr_scheduler = None
     trainer.create_scheduler(num_training_steps=steps)
     trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
+
+
+def restart_token_rate(trainer: Any) -> None:
+    trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
 
 
 def repeat_default_flow(args: Any, state: Any, control: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -27,17 +27,19 @@ from kvstore.bindings.huggingface.internals import (
     repeat_default_flow,
 )
 from kvstore.bindings.huggingface.shared_data import SharedData
-from kvstore.bindings.huggingface.stopping import vote_on_early_stop
+from kvstore.bindings.huggingface.state import load_state, save_state
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.parameters import named_tensors, refused
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, PeerLostError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import Interval
 
 log = logging.getLogger("kvstore")
+
+_HYPERPARAMETERS = ("lr_scheduler_type", "warmup_steps", "max_grad_norm", "label_smoothing_factor")
 
 
 class LocalStepsCallback(CommunicationCallback[LocalTraining]):
@@ -45,7 +47,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     Under `torchrun` or `accelerate launch`, a replica is one machine, or one process if the job has a single machine.
     Under `gradkv launch`, it is one worker with its own Trainer, of one process or several; frozen parameters are not
-    compared then, so load the same model on all workers. In a single process the callback only logs a warning.
+    sent then, so a worker with other ones is refused. In a single process the callback only logs a warning.
 
     Only trainable parameters are sent, such as LoRA adapters. Training always ends with one model on all processes.
     Add it with `LocalStepsCallback(sync_every="auto").attach(trainer)`.
@@ -79,6 +81,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         self._data: SharedData | None = None
         self._settings = settings
         self._started = False
+        self._is_in_step = False
         self._collectives: DeferredCollectives | None = None
         self._before_finish: int | None = None
         """The step at which the replicas' state was staged before they were merged."""
@@ -169,11 +172,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             _check_common_steps(args, state, self._settings, self._cycle.sync_every)
         else:
             self._register_buffers(args, model)
-            if run is not None and local.num_replicas > 1:
-                vote_on_early_stop(run, self._cycle)
+        self._cycle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
         if run is not None:
             self._extend(run)
+            run.around_event("on_step_begin", self._begin_step)
             run.save_first_replica()
             if local.group_spans_replicas:
                 loader = others.get("train_dataloader")
@@ -200,13 +203,21 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._data.start(cycle)
         if run is not None:
             found = None if run.resumed_from is None else str(run.resumed_from)
+            saved = cycle.include_framework_state(partial(save_state, run.trainer))
             if cycle.resumes_from_framework(found):
                 cycle.restore(run.resumed_from, state.global_step, strict=True)
+            else:
+                load_state(run.trainer, saved)
             run.skip_to(cycle.local.steps)
         elif cycle.local.steps:
             state.global_step = cycle.local.steps
         if self._data is not None:
             self._data.start_schedule(cycle)
+
+    def _begin_step(self, event: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._cycle.begin_step()
+        self._is_in_step = True
+        return event(*args, **kwargs)
 
     def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Follow a callback that has replaced the Trainer's optimizer."""
@@ -215,8 +226,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Count the step, also one that the gradient scaler skipped. A round waits for the other replicas."""
+        self._is_in_step = False
         if self._started:
             self._cycle.step()
+            if self._cycle.local.should_stop:
+                control.should_training_stop = True
         if self._run is not None:
             self._follow_job(self._run, args, state, control)
             # Automatic rounds may be only a few steps apart, and a collective in each would make the replicas wait.
@@ -277,9 +291,16 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         run = self._run
         assert run is not None
         self._flush()
-        if run.trainer.control.should_training_stop:  # by an evaluation, or a callback after ours
-            self._finish_resumably(run)
-        super()._before_save()
+        try:
+            # An evaluation, or a callback after ours, may have asked for the stop. Within a step, its end will finish.
+            if run.trainer.control.should_training_stop and not self._is_in_step:
+                self._finish_resumably(run)
+            super()._before_save()
+        except PeerLostError as error:
+            # This machine may have been pre-empted. `enable_jit_checkpoint` has created the directory by now, and
+            # the next start would fail on it if it had no model.
+            self._saved = run.checkpoint_dir
+            log.warning("%s gets only this machine's model, without the state of local steps: %s", self._saved, error)
 
     def _stage_checkpoint(self, run: TrainerRun) -> None:
         if self._before_finish == run.trainer.state.global_step:

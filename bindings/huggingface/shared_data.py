@@ -73,7 +73,6 @@ class SharedData:
         if is_schedule(trainer.lr_scheduler):
             cycle.local.schedules.drive(trainer.lr_scheduler, self.loader.position_in(steps))
         state.compute_steps(trainer.args, steps)
-        state.num_train_epochs = math.ceil(self._epochs or self.loader.epoch + 1)
         self._completed_epochs = math.floor(self.loader.epoch)
         self.update(trainer.control)
 
@@ -81,6 +80,7 @@ class SharedData:
         """Copy the job's progress into the Trainer's state, after a step."""
         state = self._trainer.state
         state.epoch, state.max_steps = self.loader.epoch, self.loader.total_steps
+        state.num_train_epochs = max(math.ceil(self._epochs or state.epoch), 1)
         internals.set_progress_bar_total(self._trainer, state.max_steps)
         if math.floor(state.epoch) > self._completed_epochs:
             self._completed_epochs = math.floor(state.epoch)

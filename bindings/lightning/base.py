@@ -106,6 +106,7 @@ class CommunicationCallback(Callback, Generic[Cycle]):  # type: ignore[misc]  # 
             replica_state=partial(_replica_state, trainer),
             optimizers=lambda: trainer.optimizers,
             ddp=ddp_around(strategy.model),
+            schedulers=[config.scheduler for config in trainer.lr_scheduler_configs],
         )
         if not self._start(trainer, training):
             self._reset()

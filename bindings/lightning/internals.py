@@ -13,6 +13,7 @@
 | `_data_connector._prepare_dataloader` | wrapped, to shard for compression | no hook changes the sampler |
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
 | `epoch_loop._broadcast_sigterm_tensor` | wrapped | it broadcasts before every batch, and has no switch |
+| `_checkpoint_connector.dump_checkpoint` | called | `save_checkpoint` only writes a file |
 | `fit_loop.run` | wrapped | no hook runs if a checkpoint leaves nothing to train |
 | the loops' progress and restart flags | set | the step and the epoch have no setter |
 | `_data_connector._prepare_dataloader` | wrapped | `use_distributed_sampler=False` would affect validation too |
@@ -35,6 +36,7 @@ from kvstore.bindings.torch.initial_sync import synchronize, synchronize_unwrapp
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")
 _OF_TRAINER = (
+    "_checkpoint_connector.dump_checkpoint",
     "_data_connector._prepare_dataloader",
     "fit_loop._data_fetcher",
     "fit_loop.on_iteration_done",
@@ -164,6 +166,11 @@ def watch_slurm_signal(trainer: Any) -> None:
 def saves_on_all_ranks(trainer: Any) -> bool:
     """Whether all ranks save this checkpoint at the same step: not so after an exception, or on Slurm's signal."""
     return not trainer.interrupted and not _in_slurm_handler.get(trainer, False)
+
+
+def dump_checkpoint(trainer: Any) -> dict[str, Any]:
+    """Return what `save_checkpoint` would write. It refers to the tensors of the model and the optimizers."""
+    return dict(trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
 
 
 def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[], None]) -> None:

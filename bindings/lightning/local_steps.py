@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from kvstore.bindings.frameworks.life_cycle import Training
@@ -15,7 +16,8 @@ from kvstore.bindings.lightning.base import CommunicationCallback
 from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.lightning.progress import JobProgress, batch_steps
-from kvstore.bindings.lightning.stopping import StopVote, check_same_end, early_stopper
+from kvstore.bindings.lightning.state import load_state, save_state
+from kvstore.bindings.lightning.stopping import check_same_end
 from kvstore.bindings.torch.checkpoint.gather import equalize
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
@@ -99,12 +101,11 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         super()._reset()
         self._patches = Patches()
         self._progress: JobProgress | None = None
-        self._stop_vote: StopVote | None = None
         self._initial_state: OptimizerState | None = None
         """From before Lightning has restored a checkpoint, until the job has decided where to resume."""
 
     def __getstate__(self) -> dict[str, Any]:
-        of_run = {"_patches": Patches(), "_progress": None, "_stop_vote": None, "_initial_state": None}
+        of_run = {"_patches": Patches(), "_progress": None, "_initial_state": None}
         return super().__getstate__() | of_run
 
     def _trains_alone(self, trainer: Any) -> bool:
@@ -157,14 +158,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                     "and its collectives need all at the same step: remove it, or give each machine a process group "
                     "of its own with gradkv launch -- torchrun --standalone"
                 )
-        stopper = early_stopper(trainer) if self._has_separate_replicas else None
-        if stopper is not None:
-            cycle.check_vote(stopper, is_used=True)
+        cycle.add_hyperparameters({"gradient_clip_val": trainer.gradient_clip_val or 0})
         if self._has_separate_replicas and not self._shares_data:
             check_same_end(trainer, cycle)
         self._enter_job(trainer)
-        if stopper is not None:
-            self._stop_vote = StopVote(trainer, cycle, self._patches)
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
@@ -190,6 +187,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if self._shares_data:
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
 
+        saved = cycle.include_framework_state(partial(self._without_this_callback, save_state, trainer))
         if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
@@ -205,6 +203,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                 local.schedules.adopt(positions)
         else:
             is_at_jobs_step = loaded is None and local.steps == 0
+            self._without_this_callback(load_state, trainer, saved)
 
         self._progress = JobProgress(trainer, local, cycle.loader)
         if self._shares_data or not is_at_jobs_step:
@@ -214,6 +213,17 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._progress.keep_lightnings_count()
             if cycle.uneven_settings:
                 self._progress.take_over()
+
+    def _without_this_callback(self, function: Callable[..., Any], trainer: Any, *arguments: Any) -> Any:
+        """A periodic checkpoint has this callback's state already."""
+        with Patches() as patches:
+            patches.set(trainer, "callbacks", [callback for callback in trainer.callbacks if callback is not self])
+            return function(trainer, *arguments)
+
+    def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        super().on_train_batch_start(trainer, pl_module, batch, batch_idx)
+        if self._module is not None:
+            self._cycle.begin_step()
 
     def _apply_loaded(self, trainer: Any) -> None:
         has_loaded = self._loaded is not None
@@ -229,8 +239,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         super()._step()
         if self._progress is not None:
             self._progress.after_step()
-        if self._stop_vote is not None:
-            self._stop_vote.after_step()
 
     def on_before_optimizer_step(self, trainer: Any, pl_module: Any, optimizer: Any) -> None:
         if self._module is not None:  # a callback may have replaced the optimizers, for example to unfreeze layers
@@ -238,6 +246,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def _after_batch(self, trainer: Any, batch_idx: int) -> None:
         self._cycle.unfinished = True  # buffers change without an optimizer step too
+        trainer.should_stop |= self._cycle.local.should_stop
         last_batch = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         if 0 <= trainer.max_steps <= trainer.global_step or (last_batch and _is_last_epoch(trainer)):
             self._finish()
@@ -258,7 +267,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         self._patches.close()
-        self._progress = self._stop_vote = None
+        self._progress = None
         if self._module is None:
             return
         # Callbacks for SWA and EMA have just given each replica its own average.

@@ -103,7 +103,9 @@ class JobProgress:
             return epoch if max_epochs < 0 else min(epoch, max_epochs)
         if max_epochs < 0:
             return math.floor(self._loader.epoch)
-        return max_epochs if self._loader.is_done else min(math.floor(self._loader.epoch), max_epochs - 1)
+        if self._local.steps >= self._loader.total_steps:
+            return max_epochs
+        return min(math.floor(self._loader.epoch), max_epochs - 1)
 
     def _position_of(self, config: Any) -> Callable[[], int] | None:
         """Return a function for the number of steps that this scheduler should have taken. None: that is unknown."""

@@ -6,7 +6,6 @@ COMPRESSED = ("compressed Trainer", "compressed accelerate", "compressed Lightni
 EVERY_STEP = ("hook", *COMPRESSED)
 LOCAL = ("own loop", "Trainer", "accelerate", "Lightning")
 SHARDING = ("own loop", "Trainer", "accelerate")
-STOPPING = ("Trainer", "Lightning")
 COMPRESSED_STOPPING = ("compressed Trainer", "compressed Lightning")
 
 PORT, SIZES, SHARE, STREAM = "one port", "machines of different sizes", "share_data", "share_data + streaming dataset"
@@ -34,7 +33,6 @@ AUTO_BALANCED = {"settings": AUTOMATIC | {"balance": True}, "steps": 48}
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}
 FIXED_MACHINES = "need a fixed set of machines"
-NO_VOTE = "the machines cannot agree on a step at which to stop"
 SAME_STEPS = "shards must take the same steps"
 NO_SHARDING = "does not support ModelParallelStrategy"
 
@@ -62,6 +60,7 @@ JOBS = {
         [
             *runs(["hook"], [PORT, SIZES]),
             *runs(COMPRESSED, [PORT, SIZES, SHARE]),
+            *runs(COMPRESSED, [], "the data of rank 2 differs", other_data=True),
             *runs(COMPRESSED, [STREAM], stream=True),
             *runs(COMPRESSED_STOPPING, [STOP], early_stopping=True, same_scores=True, end=12),
         ],
@@ -72,17 +71,18 @@ JOBS = {
         [
             *runs(LOCAL, [PORT, SIZES, SHARE, OVERLAP], settings=DELAYED),
             *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
-            *runs(["Trainer"], [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
-            *runs(["Lightning"], [STOP], early_stopping=True, end=18, settings=AUTOMATIC),
+            *runs(LOCAL, [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
+            *runs(LOCAL, [], "the data of rank 1 differs", other_data=True),
             *runs(LOCAL, [STREAM], stream=True),
             *runs(LOCAL, [UNEVEN], **BALANCED),
             *runs(LOCAL, [UNEVEN], **LATE),
             *runs(["Trainer"], [STOP, BEST], early_stopping=True, best=True, end=12),
-            *runs(["Trainer"], [STOP], early_stopping=True, eval_steps=3, best_step=6, end=12, settings=DELAYED),
-            *runs(["Trainer"], [], "MismatchError.*EarlyStoppingCallback", early_stopping="0"),
-            *runs(["Lightning"], [STOP], early_stopping=True, end=16),
-            *runs(STOPPING, [STOP_UNEVEN], f"with balance {NO_VOTE}", early_stopping=True, **BALANCED),
-            *runs(STOPPING, [STOP_UNEVEN], f"with round_deadline {NO_VOTE}", early_stopping=True, **LATE),
+            *runs(["Trainer"], [STOP], early_stopping=True, eval_steps=3, best_step=6, end=9, settings=DELAYED),
+            *runs(["Trainer"], [STOP], early_stopping="0", end=12),
+            *runs(["Lightning"], [STOP], early_stopping=True, end=12),
+            *runs(["accelerate"], [STOP], early_stopping=True, steps=15, end=12, reaches_last_step=True),
+            *runs(LOCAL, [STOP_UNEVEN], early_stopping=True, end=12, **BALANCED),
+            *runs(LOCAL, [STOP_UNEVEN], early_stopping=True, end=12, settings={"round_deadline": 60}),
             *runs(
                 LOCAL, [FEEDBACK], "momentum amplifies", settings={"compression_params": TOPK, "outer_momentum": 0.9}
             ),
@@ -138,10 +138,7 @@ JOBS = {
         "ssh",
         [
             *runs(LOCAL, [SSH_ELASTIC]),
-            *runs(["Lightning"], [STOP_ELASTIC], early_stopping=True, end=16),
-            *runs(STOPPING, [STOP_OVERLAP], f"with delay .* {NO_VOTE}", early_stopping=True, settings={"delay": 1}),
-            *runs(STOPPING, [STOP_OVERLAP], f"delay=0 .* {NO_VOTE}", early_stopping=True, settings=AUTOMATIC),
-            *runs(STOPPING, [STOP_OVERLAP], f"fragments .* {NO_VOTE}", early_stopping=True, settings={"fragments": 2}),
+            *runs(LOCAL, [STOP_ELASTIC, STOP_OVERLAP], early_stopping=True, end=12, settings=DELAYED | AUTOMATIC),
         ],
         "--max-workers 3",
     ),
@@ -156,6 +153,7 @@ JOBS = {
             steps=80,
             best_step=60,
             end=64,
+            settings={"delay": "auto"},
         ),
         "--max-workers 2",
         sizes=(1, 2),

@@ -135,7 +135,11 @@ def assert_trained(run, reports):
     assert [report["error"] for report in reports] == [None] * len(reports), [report["error"] for report in reports]
     assert all(report["weights"] == first["weights"] for report in reports), "the models differ"
     ends = [report["end"] for report in reports]
-    assert ends == [options.get("end", run.steps)] * len(reports), f"the last steps are {ends}"
+    if "end" in options and not options.get("same_scores"):  # the first machine stops the others
+        assert first["batches"][-1]["step"] + 1 == options["end"], "the first machine has not stopped at once"
+        assert (max(ends) == run.steps) == options.get("reaches_last_step", False), f"the last steps are {ends}"
+    else:
+        assert ends == [options.get("end", run.steps)] * len(reports), f"the last steps are {ends}"
     if options.get("best"):
         assert first["weights"] == first["evaluated"][str(options.get("best_step", 8))], "not the best model"
     if options.get("resumes"):

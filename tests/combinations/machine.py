@@ -73,6 +73,8 @@ class Run:
         self.home = FOLDER / f"disk{MACHINE}" / str(number)
         self.net = Net(self)
         self.data = [{"number": sample} for sample in range(options.get("samples", SAMPLES))]
+        if options.get("other_data") and not IS_FIRST:
+            self.data.reverse()
         if options.get("stream"):
             self.data = Stream(self.data, 12)
         self.report = {"machine": MACHINE, "is_first": IS_FIRST, "batches": [], "error": None}
@@ -94,6 +96,11 @@ class Run:
         if IS_FIRST or self.options.get("same_scores"):
             return float(abs(step - self.options.get("best_step", 8)))
         return float(-step)
+
+    @property
+    def is_out_of_time(self):
+        """Early stopping in a loop without callbacks."""
+        return IS_FIRST and self.step() == self.options.get("end")
 
     def weights(self):
         weights = [one.full_tensor() if isinstance(one, DTensor) else one for one in self.net.parameters()]
@@ -223,6 +230,8 @@ def own_loop(run):
         optimizer.step()
         scheduler.step()
         local.step()
+        if run.is_out_of_time:
+            break
     local.finish()
     return local.steps
 
@@ -282,13 +291,13 @@ def under_accelerate(run, compresses):
         else:
             loader = handle.share_data(run.loader(), steps=run.steps)
 
-    while run.step() < run.steps:
+    while run.step() < run.steps and not run.is_out_of_time and (compresses or not handle.should_stop):
         for batch in loader:
             optimizer.zero_grad()
             accelerator.backward(model(**batch)["loss"])
             optimizer.step()
             scheduler.step()
-            if run.step() >= run.steps:
+            if run.is_out_of_time or (run.step() >= run.steps and "end" not in run.options):
                 break
     if not compresses:
         handle.finish()

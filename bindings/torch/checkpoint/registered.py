@@ -176,6 +176,21 @@ class RegisteredState:
         data = self._checkpoints.register(self._prefix + name, self._entries[-1])
         return deserialize(data, name) if self._checkpoints.resuming else None
 
+    def add_to_periodic(self, name: str, state: Callable[[], NDArray | None]) -> NDArray | None:
+        """Include more of this worker's state in periodic checkpoints only. Return it if this rank has saved it."""
+        self._entries.append(Entry(name, False, lambda: None))
+        if self._checkpoints.periodic:
+            self._entries[-1].serialize_periodic = state
+        data = self._checkpoints.register(self._entry_name(name), self._entries[-1])
+        if data is None and self._checkpoints.lacks_own_checkpoint and (own := self._latest_states[0]):
+            _, checkpoint = own
+            return checkpoint.registered.get(self._entry_name(name))
+        return data
+
+    def copy_entry_again(self, name: str) -> None:
+        """`copy_again` for an entry of `add_to_periodic`."""
+        self._checkpoints.steps.copy_again([self._entry_name(name)])
+
     def saved_state(self, name: str, checkpoint: Checkpoint) -> Any:
         """Return what `add_to_save` put into a checkpoint, or None."""
         return deserialize(checkpoint.registered.get(self._prefix + name), name)
@@ -186,15 +201,17 @@ class RegisteredState:
 
     def _restore_replacement(self, stateful: Any, name: str, label: str) -> None:
         """Load the lost worker's last state. Another worker's serves too, unless it may describe that worker's data."""
-        role = "is new to the training" if self._checkpoints.elastic else "replaces a lost worker"
+        role = "joins the training" if self._checkpoints.elastic else "replaces a lost worker"
+        # A joiner is expected to come without state. A worker of a resumed job is not.
+        tell = log.info if self._checkpoints.elastic and self._store.replaces else log.warning
         intro, (own, other) = f"rank {self._store.rank} {role}", self._latest_states
         for source, checkpoint in filter(None, (own, other if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
                 deserialize_into(stateful, checkpoint.registered[name], f"the entry for {label} in {source}")
-                log.warning("%s, and loads the state of %s from %s", intro, label, source)
+                tell("%s, and loads the state of %s from %s", intro, label, source)
                 return
         if not is_schedule(stateful):  # that can be recomputed, see `Schedules`
-            log.warning("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
+            tell("%s, and starts without the state of %s: no checkpoint of this job contains it", intro, label)
 
     @cached_property
     def _latest_states(self) -> list[tuple[str, Checkpoint] | None]:

@@ -6,8 +6,11 @@ from collections.abc import Iterator, Sized
 from typing import Any
 
 from kvstore.bindings.torch.ddp.job import Job, JobChannel
+from kvstore.bindings.torch.description.data import summarize_samples
+from kvstore.bindings.torch.description.job import accepts_mismatch
 from kvstore.bindings.torch.local_steps.shared_loader import LOADER_OPTIONS
 from kvstore.errors import ConfigError
+from kvstore.group.description import Part, Subject, compare_in
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -29,7 +32,7 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
 
     Raises:
         ConfigError: the loader has a sampler whose order cannot be divided.
-        MismatchError: the processes differ in their dataset's length or their batch size. Else as `Job.join`.
+        MismatchError: the processes differ in their data or their batch size. Else as `Job.join`.
     """
     job.join()
     if not isinstance(loader, DataLoader):
@@ -46,6 +49,8 @@ def shard_loader(job: Job, loader: Any, seed: int, shuffle: bool = False) -> Any
     }
     everyone = JobChannel(job, job.rail())
     everyone.check_settings("share_data", settings)
+    if not is_stream:
+        compare_in(everyone, Subject.DATA, Part(samples=summarize_samples(loader), accepts=accepts_mismatch()))
     seed = everyone.all_gather(seed, "the seed of the data", int)[0]
     options = {name: getattr(loader, name) for name in (*LOADER_OPTIONS, "batch_size", "drop_last")}
     if is_stream:

@@ -15,6 +15,9 @@ from msgspec import Meta
 
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
+from kvstore.bindings.torch.description.data import summarize_samples
+from kvstore.bindings.torch.description.job import JobDescription, accepts_mismatch
+from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
@@ -37,6 +40,7 @@ from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
+from kvstore.group.description import Part, Subject, compare_in
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.overlap import longest_delay
@@ -130,6 +134,7 @@ class LocalSteps:
 
         Raises:
             ConfigError: the model would still communicate between replicas in every step.
+            MismatchError: the configuration or the frozen weights are not those of the job, or of its checkpoint.
 
         Other parameters and errors: as for `kvstore.LocalSteps`.
         """  # fmt: skip
@@ -176,7 +181,11 @@ class LocalSteps:
         with self._copies.following(at_start=True), self._link.call():
             if layout.store is not None:
                 parameters = self._link.worker_parameters
-                self._link.worker = Worker(layout.store, parameters, self._optimizers, settings, sync_frozen)
+                description = JobDescription(layout.store)
+                description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
+                self._link.worker = Worker(
+                    layout.store, parameters, self._optimizers, settings, sync_frozen, description
+                )
         self._copies.align()
         interval = self.sync_every
         self._round_check = RoundCheck(layout.replica, self._link, self._parameters, self._copies, interval, fragments)
@@ -225,6 +234,11 @@ class LocalSteps:
     def next_round(self) -> int:
         """The step count at which the next round begins."""
         return self._link.status.last_round + self.sync_every
+
+    @property
+    def should_stop(self) -> bool:
+        """Whether another worker has ended its loop, and waits in `finish`. The loader of `share_data` then ends."""
+        return self._link.status.should_stop
 
     @property
     def schedules(self) -> Schedules:
@@ -298,6 +312,7 @@ class LocalSteps:
         replacement worker. Call it before the first step; from then on, call `step` after theirs.
         """
         self._optimizers.follow_copies(stateful_objects)
+        self._steps.hyperparameters.add(stateful_objects)
         with self.schedules.registering(stateful_objects), self._copies.loading():
             self._checkpoints.register(stateful_objects)
         self._copies.align()
@@ -307,8 +322,11 @@ class LocalSteps:
     def register_missing_state(self, *stateful_objects: Any) -> None:
         """`register_state` for those of these objects that are not registered yet, for the framework bindings."""
         for stateful in stateful_objects:
-            if not any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered):
+            if not self._is_registered(stateful):
                 self.register_state(stateful)
+
+    def _is_registered(self, stateful: Any) -> bool:
+        return any(_inner(stateful) is _inner(registered) for registered in self._checkpoints.registered)
 
     def share_data(
         self,
@@ -344,7 +362,8 @@ class LocalSteps:
 
         Raises:
             ParameterError: an argument is invalid, or the loader's sampler does more than shuffle or shard.
-            MismatchError: the dataset's length, `epochs`, `steps` or `seed` differs between processes.
+            MismatchError: the data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed
+                with other data.
             ConfigError: the data is shared already, or training has begun.
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
@@ -352,12 +371,25 @@ class LocalSteps:
         data, batch_size = check_loader(loader, settings, self._has_deadline)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
         per_step = batch_size * settings.accumulation_steps
+        self._compare_data(loader, data)
         samples = self.share_samples(data, settings.seed, per_step, settings)
         shared = SharedLoader(loader, settings, samples, self._link)
         for one in schedulers:
             self.register_missing_state(one.optimizer, one)
             self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
         return shared
+
+    def _compare_data(self, loader: DataLoader[Any], data: int | Stream) -> None:
+        part = Part(accepts=accepts_mismatch())
+        if isinstance(data, Stream):  # reading it could take minutes, to fill a shuffle buffer
+            part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
+        else:
+            part.settings = {"len(dataset)": str(data)}
+            part.samples = summarize_samples(loader)
+        compare_in(self._layout.replica, Subject.DATA, part, member="this replica's rank")
+        with self._link.call() as worker:
+            if worker is not None:
+                worker.description.compare(Subject.DATA, part)
 
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
@@ -414,6 +446,9 @@ class LocalSteps:
 
         Call it before the final evaluation or save. A second call changes nothing, and training may continue. See
         `kvstore.LocalSteps.finish`. Raises as `step`.
+
+        Replicas may call it at different steps. An early one sets the others' `should_stop` with the next round, and
+        takes part in their rounds until they call it too. All then have the furthest one's `steps`.
         """
         self._refresh()
         with self._writing_weights():

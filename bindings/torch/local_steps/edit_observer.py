@@ -80,6 +80,11 @@ class EditObserver:
         self.detect()
         self._frozen.before_round()
 
+    def before_idle_round(self) -> None:
+        """The script does not run between these rounds, so it misses the edits that other workers make."""
+        self.accept()  # the worker may have caught up
+        self._frozen.abstain()
+
     def after_round(self, has_written: bool) -> None:
         """Raises ConfigError if frozen parameters were edited on some workers only."""
         if has_written:
@@ -159,6 +164,10 @@ class _FrozenObserver:
         self._edited = [name for name in self._frozen if name in edited]
         if self._edited:
             self._worker.facts.set(Fact.FROZEN_EDIT, 1 + zlib.crc32(repr(self._edited).encode()))
+
+    def abstain(self) -> None:
+        if not self._edited:
+            self._worker.facts.set(Fact.FROZEN_EDIT, _ABSTAINS)
 
     def after_round(self) -> None:
         store = self._worker.kvstore

@@ -10,7 +10,6 @@ from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.parameters import Parameters
-from kvstore.errors import OperationTimeoutError
 from kvstore.store import KVStore
 
 
@@ -43,12 +42,7 @@ class FinalState:
 
     def _changed_on_any_worker(self) -> list[str]:
         own = self._modified.find(exact=True)
-        try:
-            # The first collective of `finish`. The later ones do not wait for a worker that misses its deadline.
-            by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
-        except OperationTimeoutError as error:
-            raise OperationTimeoutError(
-                f"{error}. Call finish() on every rank, after the same step", **error.facts
-            ) from None
+        # The first collective after the last round. The later ones do not wait for a worker that misses its deadline.
+        by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
         changed = set[str]().union(*by_rank.values())
         return [name for name in self._parameters.frozen if name in changed]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
 from kvstore.bindings.torch.parameters import Parameters
@@ -27,7 +27,7 @@ class InnerOptimizers:
         """Raises ParameterError if one is not an optimizer."""
         self.are_given = False
         self.copies = copies
-        self._given: WeakSet[Optimizer] = WeakSet()
+        self.given: WeakKeyDictionary[Optimizer, None] = WeakKeyDictionary()  # unlike a set, it keeps their order
         self._hooks: StepHooks | None = None
         self._global_hooks: discovery.AllOptimizerHooks | None = None
         self._hooks_for_copies: discovery.AllOptimizerHooks | None = None
@@ -41,7 +41,7 @@ class InnerOptimizers:
     def add(self, optimizers: Iterable[Optimizer]) -> bool:
         """Return whether one is new. Raises as the constructor, and then nothing has changed."""
         optimizers = list(optimizers)
-        self._given.update([unwrap(optimizer) for optimizer in optimizers])
+        self.given.update(dict.fromkeys(map(unwrap, optimizers)))
         self.are_given = True
         self._remove_hooks_for_copies()
         self._update_hooks()
@@ -85,7 +85,7 @@ class InnerOptimizers:
 
     def _all(self) -> list[Optimizer]:
         if self.are_given:
-            return list(self._given)
+            return list(self.given)
         return discovery.find_optimizers()
 
     def _update_hooks(self) -> None:
@@ -95,7 +95,7 @@ class InnerOptimizers:
             self._global_hooks = discovery.AllOptimizerHooks(self._hooks)
             return
         self._remove_global_hooks()
-        for optimizer in self._given:
+        for optimizer in self.given:
             self._hooks.add(optimizer)
 
     def _remove_hooks_for_copies(self) -> None:

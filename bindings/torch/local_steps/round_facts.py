@@ -20,6 +20,8 @@ class Fact(IntEnum):
     """One more than the step count at the last `save_checkpoint`."""
     FROZEN_EDIT = 3
     """A checksum of the names of the frozen parameters that the worker has edited."""
+    STOP = 4
+    """1 if the worker's loop has ended, and it waits for the others to finish; see `LastStep`."""
 
 
 class RoundFacts(Piggyback):

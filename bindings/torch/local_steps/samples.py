@@ -32,7 +32,7 @@ class Samples:
     _reader_type: type[Reader] = Reader
 
     def __init__(self, replica: Replica, link: WorkerLink, ledger: LedgerPiggyback | None, per_step: int) -> None:
-        self._replica, self._link, self._ledger, self._per_step = replica, link, ledger, per_step
+        self._replica, self._link, self._ledger, self.per_step = replica, link, ledger, per_step
         self._lead = 0
         """How many indices this process has yielded beyond its steps."""
         self._last_lead = self._growing_steps = 0
@@ -78,18 +78,18 @@ class Samples:
     def count_step(self) -> None:
         """Raises ConfigError if the script draws another number of samples in each step than it has declared."""
         self._notice_store_load()
-        lead = self._lead - self._per_step
+        lead = self._lead - self.per_step
         self._growing_steps = self._growing_steps + 1 if lead > self._last_lead else 0
         if lead < 0 or self._growing_steps >= MAX_GROWING_STEPS:
             raise ConfigError(
-                f"ElasticSampler has samples_per_step={self._per_step}, but this process draws "
+                f"ElasticSampler has samples_per_step={self.per_step}, but this process draws "
                 f"{'fewer' if lead < 0 else 'more'} for each local.step(): pass its batch size times the number of "
                 "gradient accumulation steps. With share_data, pass accumulation_steps and train on the loader that "
                 "it returns"
             )
         self._lead = self._last_lead = lead
-        self._draw_until(self._per_step * self._replica.size)
-        self._reader.train(self._per_step * self._replica.size)
+        self._draw_until(self.per_step * self._replica.size)
+        self._reader.train(self.per_step * self._replica.size)
 
     @contextmanager
     def round(self, step: int) -> Iterator[None]:

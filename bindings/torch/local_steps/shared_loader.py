@@ -104,7 +104,8 @@ class SharedLoader:
 
     @property
     def is_done(self) -> bool:
-        return self._link.steps >= self.total_steps
+        """Whether the job has reached its last step, or another worker has ended its loop and waits in `finish`."""
+        return self._link.steps >= self.total_steps or self._link.status.should_stop
 
     def position_in(self, schedule_steps: int) -> Callable[[], int]:
         """Return a function that gives the job's position in a schedule which ends after so many steps."""

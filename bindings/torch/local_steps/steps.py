@@ -6,9 +6,10 @@ import logging
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
-from kvstore.bindings.torch.checkpoint.registered import is_scheduler
+from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -18,6 +19,7 @@ from kvstore.bindings.torch.local_steps.samples import Samples, warn_if_elastic
 from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.parameters import Parameters, is_sharded
+from kvstore.group.description import Subject
 
 log = logging.getLogger("kvstore")
 
@@ -35,6 +37,8 @@ class ReplicaSteps:
     ) -> None:
         self.samples: Samples | None = None
         self.schedules = Schedules(layout, link)
+        self.hyperparameters = Hyperparameters()
+        self.hyperparameters.add(optimizers.given)
         self.wait_seconds = 0.0
         self.steps_taken = 0
         self.began = time.monotonic()
@@ -65,11 +69,7 @@ class ReplicaSteps:
             with self._round(steps_before + 1) as worker:
                 if worker is not None:
                     link.edits.before_round()
-                    writes = worker.writes_next
-                    worker.step()
-                    link.edits.after_round(writes)
-                    if self._have_schedulers_stepped() and not worker.awaits_teachers:
-                        worker.kvstore.checkpoints.steps.settle()
+                    self._synchronize(worker)
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -81,7 +81,7 @@ class ReplicaSteps:
         with self._round(self._link.steps) as worker:
             if worker is not None:
                 self._link.edits.detect()
-                worker.finish()
+                worker.finish(partial(self._idle_step, worker))
                 self._link.edits.accept()
                 worker.equalize()
                 self._link.edits.after_equalize()
@@ -92,16 +92,31 @@ class ReplicaSteps:
         if self.samples is not None:
             self.samples.after_load()
 
-    def _have_schedulers_stepped(self) -> bool:
-        """Whether all are at this step. Otherwise the script may still step one, which belongs to this checkpoint."""
-        schedulers = filter(is_scheduler, self._checkpoints.registered)
-        return all(getattr(scheduler, "last_epoch", None) == self._link.steps for scheduler in schedulers)
+    def _synchronize(self, worker: Worker) -> None:
+        """Take a step that begins or ends a round."""
+        writes = worker.writes_next
+        worker.step()
+        self._link.edits.after_round(writes)
+        worker.settle_checkpoint()
+
+    def _idle_step(self, worker: Worker) -> None:
+        """Within `finish`, count a step that only other workers have trained."""
+        if worker.syncs_next:
+            self._link.edits.before_idle_round()
+            self._synchronize(worker)
+        else:
+            worker.step()
 
     def _before_first_step(self) -> None:
         self._has_stepped = True
         has_optimizer = any(hasattr(stateful, "param_groups") for stateful in self._checkpoints.registered)
+        self.hyperparameters.add(self._optimizers.given)
+        size = f"{self._layout.replica.size} processes"
+        if self.samples is not None:
+            size += f" of {self.samples.per_step} samples"
         with self._link.call() as worker:
             if worker is not None:
+                worker.description.compare(Subject.OPTIMIZER, self.hyperparameters.describe(size))
                 worker.before_first_step(has_optimizer)
                 if self.samples is None:
                     warn_if_elastic(worker.kvstore)

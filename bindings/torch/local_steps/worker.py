@@ -14,10 +14,11 @@ import numpy as np
 
 from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
-from kvstore.bindings.torch.checkpoint.late_schedulers import LateSchedulers
-from kvstore.bindings.torch.checkpoint.late_teachers import LateTeachers
+from kvstore.bindings.torch.checkpoint.late_changes import LateChanges
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
+from kvstore.bindings.torch.description.job import JobDescription
+from kvstore.bindings.torch.description.model import describe_weights
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
 from kvstore.bindings.torch.local_steps.final_state import FinalState
@@ -25,13 +26,15 @@ from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.handover import Handover
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
-from kvstore.bindings.torch.local_steps.round_facts import RoundFacts
+from kvstore.bindings.torch.local_steps.round_facts import Fact, RoundFacts
 from kvstore.bindings.torch.local_steps.schedule_reports import ScheduleReports
 from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError, MismatchError
+from kvstore.group.description import Subject
 from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
+from kvstore.local_steps.last_step import LastStep
 from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.schedule import Schedule
@@ -67,6 +70,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     byte_counts: dict[str, int] = {}
     times_left_out: int = 0
     workers: tuple[int, ...] = ()
+    should_stop: bool = False
 
 
 class Worker:
@@ -86,9 +90,11 @@ class Worker:
         optimizers: InnerOptimizers,
         settings: Mapping[str, Any],
         sync_frozen: bool,
+        description: JobDescription,
     ) -> None:
         """Give the model rank 0's values, or those of a resumed job. `settings` are passed to `kvstore.LocalSteps`."""
         self.kvstore = store
+        self.description = description
         self._parameters = parameters
         self._optimizers = optimizers
         self._settings = settings
@@ -103,6 +109,7 @@ class Worker:
                 raise MismatchError(f"{error}. {remedy}", **error.facts) from None
             raise
         self._local.recovery = RECOVERY
+        self._last_step = LastStep(self._local)
         self._times_left_out = 0
         self._earlier_step_jumps = int(store.checkpoints.lacks_own_checkpoint or store.checkpoints.resumes_without_file)
         self.ledger: LedgerPiggyback | None = None
@@ -117,23 +124,21 @@ class Worker:
         self._rounds = 0
         self._workers: tuple[int, ...] = ()
 
-        self._registered_state = RegisteredState(self._keys, parameters, replicated=False)
-        self._late_schedulers: LateSchedulers | None = None
-        self._late_teachers: LateTeachers | None = None
-        self._were_teachers_late: bool | None = None
-        """After the last round that a checkpoint copied. None before the first."""
+        self.registered_state = RegisteredState(self._keys, parameters, replicated=False)
         excluded_keys = copy.copy(self._keys)
         excluded_keys.prefix = "kept state of excluded/"  # a numbering of its own, so that the script's does not shift
         self._excluded_state = RegisteredState(excluded_keys, parameters, replicated=False)
         if sync_frozen:
             broadcast_tensors(store, parameters.frozen)
         self._frozen = _frozen_state(parameters)
-        self._registered_state.add_frozen(self._frozen)
+        self.registered_state.add_frozen(self._frozen)
+        self._late_changes = LateChanges(self.registered_state, self._frozen)
+        self._compare_frozen(were_sent=sync_frozen)
         if sync_frozen and isinstance(parameters.source, nn.Module):
-            self._registered_state.add(parameters.source)  # its buffers
+            self.registered_state.add(parameters.source)  # its buffers
         self.facts = RoundFacts(store)
         self.schedule_reports = ScheduleReports(store)
-        self._handover = Handover(store, self.facts, self._frozen, self._registered_state.untrained_modules)
+        self._handover = Handover(store, self.facts, self._frozen, self.registered_state.untrained_modules)
         self._handover.is_stale = store.replaces
         self._restored_frozen: list[str] = []
         self._settled_frozen: set[str] = set()
@@ -142,13 +147,13 @@ class Worker:
         self._checkpoint_check = CheckpointCheck(store, self.facts)
         self._final_state = FinalState(store, parameters, self._frozen.modified, self._local.round_deadline)
 
-        progress = self._registered_state.add_to_save(PROGRESS, self._trained_progress)
+        progress = self.registered_state.add_to_save(PROGRESS, self._trained_progress)
         if progress is not None:
             self._restore_progress(progress)
         if store.checkpoints.resuming:
             self._compare_loaded(has_own_state=not store.checkpoints.resumes_without_file)
         self._is_closed = False
-        self._registered_state.after_load(self._after_store_load)
+        self.registered_state.after_load(self._after_store_load)
 
     @property
     def steps(self) -> int:
@@ -185,6 +190,7 @@ class Worker:
             byte_counts=self._byte_counts,
             times_left_out=self._times_left_out,
             workers=self._workers,
+            should_stop=bool(self.facts.result[:, Fact.STOP].any()),
         )
 
     def take_written(self) -> list[str]:
@@ -199,14 +205,10 @@ class Worker:
         """Whether this worker waits for the job's untrained state; see `Handover`."""
         return self._handover.is_stale and self._handover.has_state
 
-    @property
-    def awaits_teachers(self) -> bool:
-        """Whether the script is expected to update a teacher that belongs to the step that a checkpoint has copied."""
-        if self._late_teachers is None:
-            return False
-        if self._were_teachers_late is None:
-            return bool(self._frozen.modified.known or self._registered_state.untrained_modules())
-        return self._were_teachers_late
+    def settle_checkpoint(self) -> None:
+        """Call it at the very end of a round's step. Then SIGTERM need not wait for the next one."""
+        if not self._late_changes.are_expected(self.steps):
+            self.kvstore.checkpoints.steps.settle()
 
     def check_stale(self) -> bool:
         """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
@@ -229,7 +231,7 @@ class Worker:
         if is_excluded_state:
             self._excluded_state.add(*stateful_objects)
         else:
-            self._registered_state.add(*stateful_objects)
+            self.registered_state.add(*stateful_objects)
 
     def register_state_dict_pre_hook(self, hook: Callable[[], None]) -> None:
         """Have `hook` called before this worker's state is read, by `state_dict` or for a checkpoint."""
@@ -252,43 +254,43 @@ class Worker:
             )
 
     def step(self) -> None:
-        if self._late_schedulers is not None:
-            self._late_schedulers.close()
-            self._late_schedulers = None
-        if self._late_teachers is not None:
-            self._were_teachers_late = self._late_teachers.were_late
-        self._close_late_teachers()
-        if not self.syncs_next:
-            self._local.step(self._tensors())
-            return
-        self._before_round()
-        writes = self.writes_next
+        if self._late_changes.is_watching:
+            self._late_changes.close()
+        syncs = self.syncs_next
+        writes = syncs and self.writes_next
+        if syncs:
+            self._before_round()
         if writes:
             self._byte_counts = None
+        self._last_step.before_step()
         self._local.step(self._tensors())
+        self._last_step.after_step()
+        if not syncs:
+            return
         if writes:
             self._written.update(self._parameters.tensors)
         self._after_round()
         if self.schedule.is_at_round and self.kvstore.checkpoints.steps.has_copy:
-            self._late_schedulers = LateSchedulers(self._registered_state)
-            self._late_teachers = LateTeachers(self._registered_state, self._frozen)
+            self._late_changes.watch()
 
-    def finish(self) -> None:
-        """Take the last round. `equalize` has to follow."""
-        if self._late_schedulers is not None:
-            self._late_schedulers.copy_if_changed()
-        if self._late_teachers is not None:
-            self._late_teachers.before_step()
-        self._close_late_teachers()
+    def finish(self, idle_step: Callable[[], None]) -> None:
+        """Take the last round, at the furthest worker's step. `equalize` has to follow."""
+        self._late_changes.before_step()
+        self._late_changes.close()
         self.check_stale()
+        self._local.catch_up(self._tensors())
+        self._last_step.reach(idle_step)
         self._byte_counts = None
         self._before_round()
         self._local.finish(self._tensors())
+        self._last_step.after_finish()
+        self.facts.clear(Fact.STOP)
         self._written.update(self._parameters.tensors)
         self._after_round()
 
     def restart(self, steps: int) -> None:
         """Begin a new run from rank 0's trained parameters. `equalize` has to follow."""
+        self._last_step.reset()
         self.release_keys()
         self._local.restart(self._tensors(), steps)
         if self.ledger is not None:
@@ -311,10 +313,7 @@ class Worker:
             log.warning(text, next(iter(tensors)))
         self._written.update(tensors)
         self._frozen.notes[_SETTLED] = sorted({*self._frozen.notes.get(_SETTLED, ()), *tensors})
-        if self._late_teachers is not None:  # a checkpoint of this very step gets the equal values
-            self._close_late_teachers()
-            self._registered_state.copy_again([self._frozen])
-            self._late_teachers = LateTeachers(self._registered_state, self._frozen)
+        self._late_changes.after_equalize()
 
     def set_weights(self, names: Iterable[str]) -> None:
         """Continue from the current values of these parameters. It does not communicate."""
@@ -330,13 +329,16 @@ class Worker:
         self._local.rebind(self._tensors())
         _TRAINED_KEYS[self.kvstore].update(change.defined)
         self._frozen.module = self._parameters.module
-        self._close_late_teachers()
+        self.description.forget_weights(change.defined)
+        self._late_changes.close()
         self.equalize_frozen(change.frozen)
         self._frozen.modified.record(change.frozen)
         self._written.update(self._parameters.tensors, self._parameters.frozen)
 
     def close(self) -> None:
         """Leave the store to the next binding."""
+        self._last_step.check_all_close()
+        self._last_step.reset()
         self._is_closed = True
         self._checkpoint_check.check_now(self.kvstore.group)
         self.release_keys(include_trained=True)
@@ -366,6 +368,7 @@ class Worker:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._last_step.reset()
         self._local.load_state_dict(state)
 
     def progress(self) -> dict[str, Any]:
@@ -400,6 +403,7 @@ class Worker:
         self._restore_progress(progress)
         self._frozen.load_state_dict(progress.get("frozen", {}))
         self._restored_frozen += self._frozen.loaded
+        self.description.after_load(self._frozen.modified.known)
         self._compare_loaded(has_own_state=not progress.get("stale"))
         self._after_load()
 
@@ -410,10 +414,17 @@ class Worker:
         self._handover.is_stale = not has_own_state and any(has_state for has_state, _ in by_rank.values())
         self._settled_frozen = {name for _, names in by_rank.values() for name in names}
 
-    def _close_late_teachers(self) -> None:
-        late, self._late_teachers = self._late_teachers, None
-        if late is not None:
-            late.close()
+    def _compare_frozen(self, were_sent: bool) -> None:
+        """Call it once a checkpoint has set the modified ones, whose initial values are of no interest."""
+        modified = self._frozen.modified
+        initial = {name: tensor for name, tensor in modified.frozen.items() if name not in modified.known}
+        if were_sent and self.kvstore.replaces:  # it has got the job's current values
+            initial = {}
+        try:
+            self.description.compare(Subject.WEIGHTS, describe_weights(initial))
+        except MismatchError:
+            self._keys.release()
+            raise
 
     def _attach_piggybacks(self) -> None:
         if self.kvstore.num_workers > 1:
@@ -422,9 +433,11 @@ class Worker:
 
     def _before_round(self) -> None:
         self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
-        self._registered_state.release_checkpoints()
+        self.registered_state.release_checkpoints()
         self._excluded_state.release_checkpoints()
         self._handover.before_round()
+        self.facts.set(Fact.STOP, self._last_step.is_early)
+        self.description.forget_weights(self._frozen.modified.known)
         if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
             self._local.advisor.last_step = self.ledger.reader.ledger.plan.end
 
@@ -451,7 +464,7 @@ class Worker:
 
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
         arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
-        self._local.load_state_dict(progress["counts"] | arrays)
+        self.load_state_dict(progress["counts"] | arrays)
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
 
     def _after_load(self) -> None:
@@ -463,7 +476,7 @@ class Worker:
         """Continue where this worker was when it saved, or else from the end of the checkpoint's last round."""
         if self._is_closed:  # the store calls it until the garbage collector runs, which differs between ranks
             return
-        progress = self._registered_state.saved_state(PROGRESS, checkpoint)
+        progress = self.registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
             pulled = zip(self.trained_names, self.kvstore.pull(self.trained_names), strict=True)
             weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)

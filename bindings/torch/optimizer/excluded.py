@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
+from kvstore.bindings.torch.paged import load_state_dict
 from kvstore.bindings.torch.parameters import Parameters
 from torch import Tensor
 
@@ -67,4 +68,4 @@ def _load_state_of(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tenso
     whole, indices = optimizer.state_dict(), _indices(optimizer, tensors)
     replaced = set(indices.values())
     kept = {index: state for index, state in whole["state"].items() if index not in replaced}
-    optimizer.load_state_dict({**whole, "state": kept | {indices[name]: state for name, state in saved.items()}})
+    load_state_dict(optimizer, {**whole, "state": kept | {indices[name]: state for name, state in saved.items()}})

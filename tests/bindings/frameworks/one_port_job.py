@@ -3,6 +3,7 @@
 import copy
 import os
 import sys
+from importlib.util import find_spec
 
 import pytest
 import torch
@@ -78,6 +79,50 @@ def check_trainer():
     assert "same samples" not in report.take_warnings()
     report.same_everywhere("unshared", flat(trained("auto", share_data=False, max_steps=2)))
     assert ("the machines train on the same samples" in report.take_warnings()) == is_leader
+
+    check_weights_of_tokens(Trainer, TrainingArguments)
+    if find_spec("trl"):
+        from datasets import Dataset
+        from trl import SFTConfig, SFTTrainer
+
+        check_weights_of_tokens(SFTTrainer, SFTConfig, Dataset.from_list, dataset_kwargs={"skip_prepare_dataset": True})
+    with pytest.raises(kvstore.MismatchError, match="average_tokens_across_devices"):
+        trained(EXACT, average_tokens_across_devices=bool(machine))
+
+
+def check_weights_of_tokens(trainer_class, arguments_class, dataset=list, **options):
+    """One step on 12 samples. Those of ranks 0, 1 and 2 have 1, 3 and 15 labelled tokens each."""
+    from transformers import ByT5Tokenizer, LlamaConfig, LlamaForCausalLM, default_data_collator
+
+    from kvstore.bindings.huggingface import CompressionCallback
+
+    tokens = torch.randint(64, (12, 16), generator=torch.Generator().manual_seed(0))
+    order, labels = torch.randperm(12, generator=torch.Generator().manual_seed(7)), tokens.clone()
+    shares = [order[rank::3] for rank in range(3)]
+    for share, count in zip(shares, [1, 3, 15], strict=True):
+        labels[share, 1 + count :] = -100
+    rows = [
+        {"input_ids": tokens[n].tolist(), "labels": labels[n].tolist(), "attention_mask": [1] * 16} for n in range(12)
+    ]
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    for across_devices, batches in [(True, [order]), (False, shares)]:
+        torch.manual_seed(0)
+        model = LlamaForCausalLM(LlamaConfig(vocab_size=64, **sizes))
+        wanted = copy.deepcopy(model)
+        torch.stack([wanted(tokens[batch], labels=labels[batch]).loss for batch in batches]).mean().backward()
+        torch.optim.SGD(wanted.parameters(), 1).step()
+        arguments = arguments_class(
+            str(report.folder / "tokens"), use_cpu=True, per_device_train_batch_size=2, gradient_accumulation_steps=2,
+            max_steps=1, optim="sgd", learning_rate=1, max_grad_norm=0, save_strategy="no", seed=7, report_to=[],
+            disable_tqdm=True, bf16=False, average_tokens_across_devices=across_devices,
+            remove_unused_columns=False, **options,
+        )  # fmt: skip
+        trainer = trainer_class(
+            model, arguments, default_data_collator, dataset(rows), processing_class=ByT5Tokenizer()
+        )
+        CompressionCallback(EXACT, share_data=True).attach(trainer)
+        trainer.train()
+        torch.testing.assert_close(flat(model), flat(wanted))
 
 
 class Stream(IterableDataset):

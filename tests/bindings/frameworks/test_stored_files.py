@@ -9,7 +9,9 @@ from kvstore.errors import CheckpointError
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
+from kvstore.bindings.frameworks.framework_state import read  # noqa: E402
 from kvstore.bindings.frameworks.replica_state import ReplicaState  # noqa: E402
+from kvstore.bindings.torch.checkpoint.random_state import set_global_state  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import load_states  # noqa: E402
 
 STORED = Path(__file__).with_name("stored")
@@ -37,3 +39,11 @@ def test_a_replica_state_of_version_2_loads():
 def test_a_later_replica_state_is_refused():
     with pytest.raises(CheckpointError, match=r"has version 3.*upgrade gradkv"):
         ReplicaState([], [], None).load_state_dict({"version": 3})
+
+
+def test_a_framework_state_of_version_1_loads():
+    data = (STORED / "framework_state_v1.safetensors").read_bytes()
+    parts, generators = read(data, position=0)
+    assert parts == {"scaler": {"scale": 8.0}} and read(data, position=1) == (parts, None)
+    set_global_state(generators)
+    assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))

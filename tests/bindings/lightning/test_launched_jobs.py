@@ -84,7 +84,7 @@ def assert_follows(joiner, first):
 
 
 def test_a_larger_machine_joins_and_the_job_ends_with_its_epochs(job):
-    options = SHARED | {"trainer": {"max_epochs": 6}, "improves": True}  # so the joiner has to vote on stopping
+    options = SHARED | {"trainer": {"max_epochs": 6}, "improves": True}
     job.launch("-n 1 --max-workers 2", 1, waits_at=4, **options)
     job.launcher.expect("waits for a joiner")
     job.join(2, joins=True, **options)
@@ -184,12 +184,6 @@ def test_replicas_may_take_different_numbers_of_steps(job, setting):
     job.join(2, **options)
     (first,), other = job.finish()
     assert first["end"][0] == other[0]["end"][0] == 3
-
-
-def test_early_stopping_is_refused_where_a_worker_could_miss_the_vote(job):
-    job.launch("-n 1 --max-workers 2", 1, improves=True, callback={"delay": 1}, trainer={"max_steps": 5})
-    job.launcher.expect("EarlyStopping decides on each machine, and with delay in a job that workers can join")
-    job.fail()
 
 
 def test_epochs_of_different_lengths_are_refused(job):

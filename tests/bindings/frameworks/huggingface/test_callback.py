@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ParameterError
+from kvstore.errors import ParameterError, PeerLostError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -36,8 +37,9 @@ def test_events_without_a_trainer_get_a_warning(callback, make_job, caplog):
     assert "no Trainer is calling LocalStepsCallback, so its state is neither saved nor restored" in caplog.text
 
 
-def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any) -> None:
+def test_only_trainable_parameters_are_averaged(callback: Any, make_job: Any, monkeypatch) -> None:
     """Each adds its own number in every step: after two steps all have the mean, and continue from it."""
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     job = make_job(workers=2)
 
     def train(kv: Any) -> Any:
@@ -158,3 +160,51 @@ def test_workers_that_share_all_gpus_are_warned(callback, make_job, caplog, monk
 
     make_job(workers=2).parallel(begin)
     assert caplog.text.count("each use all 4 GPUs: launch them with --gpus-per-worker 1") == 1
+
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+
+def trainer_of(kind, folder, **options):
+    from transformers import TrainingArguments
+
+    arguments = TrainingArguments(folder, use_cpu=True, disable_tqdm=True, save_strategy="no", **options)
+    return kind(Net(4, 4), arguments, train_dataset=[{"x": torch.ones(4)}] * 64)
+
+
+def test_a_scheduler_that_scales_the_present_rate_reaches_its_peak(callback, make_job, tmp_path):
+    from transformers import Trainer
+
+    class WarmingUp(Trainer):
+        def create_scheduler(self, num_training_steps, optimizer=None):
+            self.lr_scheduler = torch.optim.lr_scheduler.LinearLR(self.optimizer, start_factor=0.01, total_iters=4)
+
+    trainer = trainer_of(WarmingUp, tmp_path, num_train_epochs=1, learning_rate=0.1)
+    callback(4, kvstore=make_job().stores[0], compression_params=None, share_data=True).attach(trainer)
+    trainer.train()
+    assert trainer.optimizer.param_groups[0]["lr"] == pytest.approx(0.1)
+
+
+def test_a_preempted_machine_completes_its_just_in_time_checkpoint(callback, make_job, tmp_path, monkeypatch):
+    from transformers import Trainer, TrainerCallback
+    from transformers.trainer_jit_checkpoint import CheckpointManager
+
+    def has_left(*arguments, **options):
+        raise PeerLostError("this worker has left the job")
+
+    class Preempt(TrainerCallback):
+        def on_step_end(self, args, state, control, **others):
+            monkeypatch.setattr(store, "pushpull_async", has_left)
+            control.should_training_stop = True
+            CheckpointManager(trainer).execute_jit_checkpoint()
+
+    trainer, (store,) = trainer_of(Trainer, tmp_path, max_steps=8), make_job().stores
+    callback(4, kvstore=store, compression_params=None).attach(trainer)
+    trainer.add_callback(Preempt)
+    with contextlib.suppress(PeerLostError):
+        trainer.train()
+    returned = trainer_of(Trainer, tmp_path, max_steps=8)
+    callback(4, kvstore=make_job().stores[0], compression_params=None).attach(returned)
+    assert returned.train(resume_from_checkpoint=True).global_step == 8

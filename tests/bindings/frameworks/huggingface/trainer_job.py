@@ -434,7 +434,8 @@ def check_only_weights_that_differ_are_sent_at_the_start():
                 trainer_for(kind=partial(Trainer, callbacks=[make()]), model=Adapted(rank), max_steps=1).train()
 
     for settings, kept in [({"exclude": "saved"}, ["saved"]), ({"sync_frozen": False}, ["frozen", "saved", "unsaved"])]:
-        trainer_for(LocalStepsCallback(**settings), Start, model=Adapted(rank), max_steps=1).train()
+        with mock.patch.dict(os.environ, KVSTORE_ALLOW_MISMATCH="1"):
+            trainer_for(LocalStepsCallback(**settings), Start, model=Adapted(rank), max_steps=1).train()
         assert found.pop() == (kept if rank else [])
 
 

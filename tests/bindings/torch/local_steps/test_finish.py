@@ -6,7 +6,7 @@ import math
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
-from kvstore.errors import NonFiniteError, OperationTimeoutError
+from kvstore.errors import ConfigError, NonFiniteError, OperationTimeoutError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -149,6 +149,69 @@ def test_waiting_for_a_rank_that_does_not_finish_ends(make_job):
     _, error = make_job(2, 1, min_workers=1, timeout=3.0, peer_timeout=3.0).errors(work)
     assert isinstance(error, OperationTimeoutError) and error.rank == 0
     assert "not called yet by worker 0" in str(error) and "Call finish() on every rank" in str(error)
+
+
+@JOBS
+@pytest.mark.parametrize(
+    ("ends", "settings", "last"),
+    [
+        ((5, 7, 6), {}, 7),
+        ((5, 99, 99), {}, 8),
+        ((99, 8, 8), {}, 12),
+        ((5, 99, 7), {"delay": 2}, 10),
+        ((5, 9, 9), {"delay": 2, "fragments": 2}, 9),
+        ((5, 99, 99), {"round_deadline": 60}, 8),
+    ],
+)
+def test_a_loop_that_ends_early_stops_the_job_after_the_next_round(make_job, job, ends, settings, last):
+    def work(store):
+        run = Run(store, **settings)
+        while run.local.steps < ends[store.rank] and not run.local.should_stop:
+            run.train(run.local.steps + 1)
+        stopped = run.finish()
+        assert (run.local.steps, run.local.should_stop, run.local.times_left_out) == (last, False, 0)
+        return stopped, run.train(last + 5).finish()
+
+    for results in zip(*make_job(3, 1, heartbeat=0.05, **job).parallel(work), strict=True):
+        assert_all_equal(results)
+
+
+def test_a_loop_that_ignores_the_stop_runs_to_its_end(make_job, caplog):
+    def work(store):
+        run = Run(store).train((3, 18)[store.rank])
+        return run.local.should_stop, run.finish(), run.local.steps
+
+    stops, results, steps = zip(*make_job(2, 1, heartbeat=0.05).parallel(work), strict=True)
+    assert (stops, steps) == ((False, True), (18, 18))
+    assert_all_equal(results)
+    assert caplog.text.count("rank 0 has ended its loop at step 3") == 1
+
+
+def test_a_job_that_was_stopped_trains_on_when_it_resumes(make_job, tmp_path):
+    def stop(store):
+        Run(store).train((5, 10)[store.rank]).finish()
+        wait_for_snapshot(store)
+
+    def resume(store):
+        run = Run(store)
+        return run.local.steps, run.local.should_stop, run.train(12).local.should_stop
+
+    make_job(2, 1, heartbeat=0.05, snapshot_dir=str(tmp_path), snapshot_every=2).parallel(stop)
+    assert make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(resume) == [(8, False, False)] * 2
+
+
+def test_a_worker_that_starts_over_alone_leaves_and_the_others_continue(make_job):
+    def work(store):
+        run = Run(store)
+        if store.rank == 0:
+            run.train(10).finish()
+        else:
+            with pytest.raises(ConfigError, match=r"given up its training at step 1 .* smaller batch size"):
+                run.train(1).local.close()
+            store.close()
+        return run.local.steps
+
+    assert make_job(2, 1, heartbeat=0.05, min_workers=1).parallel(work) == [10, 1]
 
 
 def train_and_replace(lost):

@@ -105,7 +105,9 @@ def test_an_edit_of_a_frozen_layer_on_one_rank_is_refused_without_an_agreement(m
     assert f"changed the frozen parameter '2.weight', but rank {1 - editor} did not" in str(errors[editor])
 
 
-def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_job):
+def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_job, monkeypatch):
+    monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
+
     def start(store):
         net = model(store.rank)
         net[2].requires_grad_(False)

@@ -67,6 +67,7 @@ def test_a_job_resumes_from_a_periodic_checkpoint_and_a_sharded_machine_joins(tm
 
     before, after = results(first), results(second)
     assert sorted(after) == ["0.0", "0.1", "1.0", "2.0", "2.1"]
+    assert "has already finished" in after["0.0"]["messages"].pop(0)
     for process in ("0.0", "0.1"):
         assert after[process]["began"] == 8 and after[process]["messages"] == []
         assert after[process]["moments"]["8"] == before[process]["moments"]["8"] != before[process]["moments"]["9"]

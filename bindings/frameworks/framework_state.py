@@ -1,0 +1,110 @@
+"""`FrameworkState`: puts the rest of a framework's own checkpoint into the job's periodic ones.
+
+The job saves the weights, optimizers, schedulers and its position. The rest is the best model so far, the callbacks'
+state, counters, the loss scale and the random number generators.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from kvstore.bindings.torch.checkpoint.random_state import global_state, set_global_state
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.errors import CheckpointError
+from kvstore.values.dtypes import NDArray
+
+log = logging.getLogger("kvstore")
+
+VERSION = 1
+"""Of the entry: {'version': 1, 'parts': by name, 'random': by process}. Each of those is a result of `serialize`."""
+_NAME = "of the framework"
+_SOURCE = "the framework's state in the checkpoint"
+
+
+class FrameworkState:
+    """All processes of a replica make the same calls. As in the frameworks, the first one's parts serve all."""
+
+    def __init__(self, link: WorkerLink, replica: Replica, parts: Callable[[], Mapping[str, Any]]) -> None:
+        self._link = link
+        self._replica = replica
+        self._parts = parts
+        self._collected: NDArray | None = None
+        self._random: Mapping[str, Any] | None = None
+        self._unsaved: set[str] = set()
+        self._is_periodic = False
+
+    def register(self) -> dict[str, Any]:
+        """Return the parts that this replica had in the checkpoint from which it continues, if any."""
+        self._link.requests.add(_NAME, self._collect)
+        data, is_periodic = None, False
+        with self._link.call() as worker:
+            if worker is not None:
+                data = worker.registered_state.add_to_periodic(_NAME, self._serialize)
+                is_periodic = worker.kvstore.checkpoints.steps.enabled
+        self._is_periodic = self._replica.leader_value(is_periodic)
+        data = self._replica.broadcast_bytes(data, _SOURCE)
+        if data is None:
+            return {}
+        parts, self._random = read(data, self._replica.position)
+        return parts
+
+    def forget(self) -> None:
+        """The framework has loaded a checkpoint of its own."""
+        self._random = None
+
+    def begin_step(self, follows_round: bool) -> None:
+        """The framework has logged, evaluated and saved for the last step, which belongs to that step's checkpoint."""
+        if self._random is not None:  # not earlier, since the script's start and the loader draw numbers too
+            set_global_state(self._random)
+            self._random = None
+        if follows_round and self._is_periodic:
+            with self._link.call() as worker:
+                if worker is not None:
+                    worker.registered_state.copy_entry_again(_NAME)
+
+    def _serialize(self) -> NDArray | None:
+        if self._link.is_closed or not self._link.requests.are_served:
+            return None
+        self._link.requests.run(_NAME)
+        collected, self._collected = self._collected, None
+        return collected
+
+    def _collect(self) -> None:
+        random = self._replica.all_gather_bytes(serialize(global_state()))
+        parts: Mapping[str, Any] = {}
+        try:
+            parts = self._parts()  # in all processes, since the script's hooks may communicate
+        except Exception as error:  # the weights are worth saving without it
+            self._warn_once("state", error)
+        if self._replica.position > 0:
+            return
+        serialized = {}
+        for name, part in parts.items():
+            try:
+                serialized[name] = torch.from_numpy(serialize([part]))
+            except CheckpointError as error:
+                self._warn_once(repr(name), error)
+        self._collected = serialize({"version": VERSION, "parts": serialized, "random": random})
+
+    def _warn_once(self, what: str, error: Exception) -> None:
+        if what not in self._unsaved:
+            self._unsaved.add(what)
+            log.warning("periodic checkpoints lack the framework's %s: %s", what, error)
+
+
+def read(data: NDArray | bytes, position: int) -> tuple[dict[str, Any], Mapping[str, Any] | None]:
+    """Return an entry's parts, and the generators of the process at this position. Raises CheckpointError."""
+    saved = deserialize(data, _SOURCE)
+    if saved["version"] != VERSION:
+        text = f"{_SOURCE} has version {saved['version']!r}, but this release reads version {VERSION}: upgrade gradkv"
+        raise CheckpointError(text)
+    parts = {name: deserialize(part.numpy(), _SOURCE)[0] for name, part in saved["parts"].items()}
+    if position >= len(saved["random"]):  # the machine has more processes now
+        return parts, None
+    return parts, deserialize(saved["random"][position], _SOURCE)

@@ -1,0 +1,72 @@
+"""The Trainer's part of `FrameworkState`: what it would write to trainer_state.json and scaler.pt."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from kvstore.bindings.huggingface.internals import callbacks_of, restart_token_rate
+
+log = logging.getLogger("kvstore")
+
+_OF_THIS_RUN = frozenset(
+    {
+        *("global_step", "max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps"),
+        *("train_batch_size", "is_local_process_zero", "is_world_process_zero", "stateful_callbacks"),
+        *("is_hyper_param_search", "trial_name", "trial_params"),
+    }
+)
+"""The fields of `TrainerState` that follow from the job, the arguments or the process. All others are saved."""
+
+
+def save_state(trainer: Any) -> dict[str, Any]:
+    fields = {name: value for name, value in vars(trainer.state).items() if name not in _OF_THIS_RUN}
+    fields["total_flos"] += trainer.current_flos * trainer.args.world_size  # the Trainer adds them at its next log
+    # The history of logs grows to many thousands of numbers, and is copied in every round.
+    parts: dict[str, Any] = {"state": msgspec.msgpack.encode(fields, enc_hook=_plain)}
+    for name, callback in _stateful_callbacks(trainer).items():
+        parts[name] = callback.state().get("attributes", {})
+    if trainer.accelerator.scaler is not None:
+        parts["scaler"] = trainer.accelerator.scaler.state_dict()
+    return parts
+
+
+def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
+    """The callbacks keep their identity and the arguments that the script has given them."""
+    state = trainer.state
+    if "state" in parts:
+        for name, value in msgspec.msgpack.decode(parts["state"]).items():
+            if hasattr(state, name):
+                setattr(state, name, value)
+        restart_token_rate(trainer)
+        _forget_missing_best(state)
+    for name, callback in _stateful_callbacks(trainer).items():
+        for attribute, value in parts.get(name, {}).items():
+            setattr(callback, attribute, value)
+    if trainer.accelerator.scaler is not None and parts.get("scaler"):
+        trainer.accelerator.scaler.load_state_dict(parts["scaler"])
+
+
+def _forget_missing_best(state: Any) -> None:
+    """The Trainer may have deleted it for a better model, in the steps that are about to be repeated."""
+    if state.best_model_checkpoint is not None and not Path(state.best_model_checkpoint).is_dir():
+        text = "the best model so far, %s, is not on this machine: the next evaluations choose another"
+        log.warning(text, state.best_model_checkpoint)
+        state.best_model_checkpoint = state.best_metric = state.best_global_step = None
+
+
+def _stateful_callbacks(trainer: Any) -> dict[str, Any]:
+    named: dict[str, Any] = {}
+    for callback in callbacks_of(trainer, sys.modules["transformers.trainer_callback"].ExportableState):
+        earlier = sum(type(other) is type(callback) for other in named.values())
+        named[f"{type(callback).__name__} {earlier}"] = callback
+    return named
+
+
+def _plain(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else str(value)

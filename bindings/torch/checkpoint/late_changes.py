@@ -1,0 +1,101 @@
+"""`LateChanges`: completes a periodic checkpoint with the part of its step that follows `LocalSteps.step`.
+
+A script may step its scheduler or update a teacher after that call; under accelerate it has no other choice. In any
+order of these calls, both have had their turn when the optimizer begins the next step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
+from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler, represented
+from kvstore.bindings.torch.checkpoint.serialize import serialize
+from kvstore.bindings.torch.edits import StepHooks, checksum
+from kvstore.bindings.torch.parameters import as_stored, has_elements
+from kvstore.errors import KVStoreError, ParameterError
+from torch import Tensor
+from torch.optim import Optimizer
+
+
+class LateChanges:
+    """Call `watch` at the end of the step that a checkpoint has copied, and `close` in the next one."""
+
+    def __init__(self, state: RegisteredState, frozen: FrozenState) -> None:
+        self._state = state
+        self._frozen = frozen
+        self.is_watching = False
+        self._hooks = StepHooks(self)
+        self._has_compared = False
+        self._copied_schedulers: list[bytes] = []
+        self._copied_teachers: list[int] = []
+        self._are_teachers_late = False
+        self._were_teachers_late: bool | None = None
+        """At the previous checkpoint. None before the first."""
+
+    def watch(self) -> None:
+        self._has_compared = self._are_teachers_late = False
+        self._copied_schedulers, self._copied_teachers = self._schedulers(), self._teachers()
+        self.is_watching = True
+        if self._copied_schedulers or self._copied_teachers:
+            for stateful in map(represented, self._state.objects):
+                with contextlib.suppress(ParameterError):  # it has no optimizer with hooks
+                    self._hooks.add(stateful)
+
+    def are_expected(self, steps: int) -> bool:
+        """Whether the script may still change the state of the checkpoint of this step."""
+        schedulers = filter(is_scheduler, map(represented, self._state.objects))
+        if any(getattr(scheduler, "last_epoch", None) != steps for scheduler in schedulers):
+            return True
+        if not self.is_watching:
+            return False
+        if self._were_teachers_late is None:
+            return bool(self._frozen.modified.known or self._state.untrained_modules())
+        return self._were_teachers_late
+
+    def before_step(self, optimizer: Optimizer | None = None) -> None:
+        """Compare the state with the copy. Only the first call counts."""
+        if not self.is_watching or self._has_compared:
+            return
+        self._has_compared = True
+        self._are_teachers_late = self._teachers() != self._copied_teachers
+        if self._copied_schedulers and self._schedulers() != self._copied_schedulers:
+            # The optimizers hold the learning rate.
+            changed = [one for one in self._state.objects if is_scheduler(one) or isinstance(one, Optimizer)]
+            self._state.copy_again(changed)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        pass
+
+    def after_equalize(self) -> None:
+        """The workers have made their frozen parameters equal, which belongs to the step of the checkpoint too."""
+        if self.is_watching:
+            self._copy_late_teachers()
+            self._state.copy_again([self._frozen])
+            self._copied_teachers = self._teachers()
+
+    def close(self) -> None:
+        if self.is_watching:
+            self._hooks.close()
+            self.is_watching, self._were_teachers_late = False, self._are_teachers_late
+            self._copy_late_teachers()
+
+    def _copy_late_teachers(self) -> None:
+        """Only a call of the worker can gather shards. A late teacher does not change again before the next call."""
+        if self._are_teachers_late:
+            self._are_teachers_late = False
+            if not self._frozen.modified.known:  # this was the first update
+                self._frozen.modified.find()
+            self._state.copy_again([self._frozen, *self._state.untrained_modules().values()])
+
+    def _schedulers(self) -> list[bytes]:
+        try:
+            return [serialize(scheduler).tobytes() for scheduler in filter(is_scheduler, self._state.objects)]
+        except KVStoreError:  # the checkpoint has failed on it too, and has logged that
+            return []
+
+    def _teachers(self) -> list[int]:
+        modules = map(represented, self._state.untrained_modules().values())
+        parameters = [tensor for module in modules for tensor in module.parameters()]
+        readable = [tensor for tensor in parameters if has_elements(tensor) and type(as_stored(tensor)) is Tensor]
+        return [*self._frozen.modified.summary(), *map(checksum, readable)]

@@ -1,0 +1,1 @@
+"""Describes a model, its data and its optimizer, and compares them with the job's; see `kvstore.group.description`."""

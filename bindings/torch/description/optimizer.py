@@ -1,0 +1,84 @@
+"""Describes the optimizers and schedulers as the script has created them, before a checkpoint changes them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+from weakref import WeakSet
+
+from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.errors import ParameterError
+from kvstore.group.description import Part, as_text
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+_OF_GROUPS = ("weight_decay", "eps", "max_lr", "nesterov", "amsgrad", "dampening", "alpha", "maximize")
+_MOMENTA = ("betas", "momentum")
+_OF_SCHEDULERS = ("gamma", "factor", "start_factor", "end_factor", "eta_min", "power", "patience", "mode", "T_mult")
+_STEP_COUNTS = ("T_max", "T_0", "total_iters", "total_steps", "step_size", "milestones")
+_PROBED_STEPS = (1, 10, 100, 1000)
+_MOST_GROUPS = 8
+
+
+class Hyperparameters:
+    def __init__(self) -> None:
+        self._settings: dict[str, Any] = {}
+        self._in_steps: dict[str, Any] = {}
+        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._schedulers: WeakSet[LRScheduler] = WeakSet()
+
+    def add(self, stateful_objects: Iterable[Any]) -> None:
+        """Read the optimizers and schedulers among these, unless they were read before."""
+        for stateful in stateful_objects:
+            if isinstance(stateful, LRScheduler):
+                self._add_scheduler(stateful)
+            elif isinstance(stateful, Optimizer):
+                with suppress(ParameterError):  # a script's own wrapper
+                    self._add_optimizer(unwrap(stateful))
+
+    def add_settings(self, settings: Mapping[str, Any]) -> None:
+        """Include settings of a framework that its optimizer does not show."""
+        self._settings |= settings
+
+    def describe(self, size: str) -> Part:
+        """`size` is equal on machines that count equally many steps for the same data."""
+        return Part(settings=_as_texts(self._settings), by_size={size: _as_texts(self._in_steps)})
+
+    def _add_optimizer(self, optimizer: Optimizer) -> None:
+        if optimizer in self._optimizers:
+            return
+        prefix = f"optimizer {len(self._optimizers)}: " if self._optimizers else ""
+        self._optimizers.add(optimizer)
+        self._settings[f"{prefix}class"] = type(optimizer).__name__
+        for number, group in enumerate(optimizer.param_groups[:_MOST_GROUPS]):
+            values = {"lr": group.get("initial_lr", group.get("lr"))} | {name: group.get(name) for name in _OF_GROUPS}
+            if "max_momentum" not in group:  # otherwise a scheduler cycles them
+                values |= {name: group.get(name) for name in _MOMENTA}
+            place = f"{prefix}group {number}: " if number else prefix
+            self._settings |= {place + name: value for name, value in values.items()}
+
+    def _add_scheduler(self, scheduler: LRScheduler) -> None:
+        if scheduler in self._schedulers:
+            return
+        prefix = f"scheduler {len(self._schedulers)}" if self._schedulers else "scheduler"
+        self._schedulers.add(scheduler)
+        attributes = vars(scheduler)
+        self._settings[prefix] = type(scheduler).__name__
+        self._settings |= {f"{prefix}: {name}": attributes.get(name) for name in _OF_SCHEDULERS}
+        self._in_steps |= {f"{prefix}: {name}": attributes.get(name) for name in _STEP_COUNTS}
+        for function in attributes.get("lr_lambdas", [])[:1]:
+            factors = []
+            with suppress(Exception):  # the script's function may be undefined beyond its last step
+                for step in _PROBED_STEPS:
+                    factors.append(round(float(function(step)), 4))
+            self._in_steps[f"{prefix}: factors of the learning rate at steps {_PROBED_STEPS}"] = factors
+        self.add(attributes.get("_schedulers", ()))  # of SequentialLR and ChainedScheduler
+
+
+def _as_texts(settings: Mapping[str, Any]) -> dict[str, str]:
+    texts = {}
+    for name, value in settings.items():
+        if value is not None:
+            texts[name] = as_text(value.tolist() if hasattr(value, "tolist") else value)  # a rate may be a tensor
+    return texts
