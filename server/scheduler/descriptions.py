@@ -35,8 +35,10 @@ class Descriptions:
                 return part
         if not parts:
             return None
-        text = report(SUBJECTS[request.topic], f"worker {request.rank}", own, "the job", parts[-1])
-        log.warning("%s", "".join(filter(str.isprintable, text[:_LONGEST_LINE])))
+        subject = SUBJECTS[request.topic]
+        text = report(subject, f"worker {request.rank}", own, "the job", parts[-1])
+        verdict = "It trains with its own" if own.accepts or subject is Subject.OPTIMIZER else "It is refused"
+        log.warning("%s. %s", "".join(filter(str.isprintable, text[:_LONGEST_LINE])), verdict)
         return parts[-1]
 
 

@@ -69,7 +69,8 @@ class ReplicaSteps:
             with self._round(steps_before + 1) as worker:
                 if worker is not None:
                     link.edits.before_round()
-                    self._synchronize(worker)
+                    with self._synchronizing(worker):
+                        worker.step()
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -92,10 +93,11 @@ class ReplicaSteps:
         if self.samples is not None:
             self.samples.after_load()
 
-    def _synchronize(self, worker: Worker) -> None:
-        """Take a step that begins or ends a round."""
+    @contextmanager
+    def _synchronizing(self, worker: Worker) -> Iterator[None]:
+        """Enclose a step of the worker that begins or ends a round."""
         writes = worker.writes_next
-        worker.step()
+        yield
         self._link.edits.after_round(writes)
         worker.settle_checkpoint()
 
@@ -103,7 +105,8 @@ class ReplicaSteps:
         """Within `finish`, count a step that only other workers have trained."""
         if worker.syncs_next:
             self._link.edits.before_idle_round()
-            self._synchronize(worker)
+            with self._synchronizing(worker):
+                worker.step()
         else:
             worker.step()
 

@@ -278,6 +278,9 @@ class Worker:
         self._late_changes.before_step()
         self._late_changes.close()
         self.check_stale()
+        stoppers = [rank for rank, stops in self.facts.received(Fact.STOP).items() if stops]
+        if stoppers:
+            log.warning("the job stops at step %d, because rank %d has ended its loop", self.steps, stoppers[0])
         self._local.catch_up(self._tensors())
         self._last_step.reach(idle_step)
         self._byte_counts = None

@@ -73,9 +73,9 @@ class DistCheckpoints(Checkpoints):
             if not replacement:
                 if self._member.rank == 0 and has_finished(checkpoint):
                     log.warning(
-                        "the training in %s has already finished. This run repeats the steps after its last "
-                        "checkpoint, and goes further only if the script now does. For a new training, choose an empty "
-                        "directory", checkpoint.folder,
+                        "the training in %s has already finished, or was stopped early. This run continues from its "
+                        "last checkpoint to the script's last step. For a new training, choose an empty directory",
+                        checkpoint.folder,
                     )  # fmt: skip
                 own_file = self._own_files.match_resumed(self._group)
                 self.resuming, self.resumption = True, Resumption(self._worker(), source_of(checkpoint), own_file)

@@ -185,6 +185,7 @@ def test_a_loop_that_ignores_the_stop_runs_to_its_end(make_job, caplog):
     assert (stops, steps) == ((False, True), (18, 18))
     assert_all_equal(results)
     assert caplog.text.count("rank 0 has ended its loop at step 3") == 1
+    assert caplog.text.count("the job stops at step 18, because rank 0") == 1
 
 
 def test_a_job_that_was_stopped_trains_on_when_it_resumes(make_job, tmp_path):
