@@ -167,6 +167,7 @@ def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloade
     assert not (tmp_path / "finetuned").exists()
 
 
+@pytest.mark.slow  # the quick tests run without the frameworks
 def test_finetune_reads_a_text_rightly_or_names_its_encoding() -> None:
     need_hugging_face()
     from scripts.examples.finetune import decode
