@@ -8,8 +8,8 @@
 A chunk travels raw, as gradient + residual in the key's dtype, and its residual becomes zero, where the policy
 says so (`none`, small keys), where the key is a single number, during the warm-up rounds, where the encoding would not
 be smaller than raw, and where it holds NaN or infinity under `on_nonfinite='propagate'`. A single number may be a loss
-or a counter: it has no momentum either, so that its sums are exact. In a store, a chunk also travels raw if its codec
-raises: to abort the round would cost all ranks their residuals.
+or a counter: it has no momentum either, so that its sums are exact. In a store, a chunk is also sent uncompressed if
+its codec raises: to abort the round would cost all ranks their residuals.
 
 Error feedback: p = gradient + residual; send C(p); residual = p - C(p) (Seide et al. 2014; Karimireddy et al. 2019,
 arXiv:1901.09847). With `momentum` the gradient is replaced by u = m u + g first (momentum correction, Lin et al. 2018,

@@ -38,7 +38,7 @@ def summarize_samples(loader: DataLoader[Any]) -> dict[str, list[int | float]]:
     )
     pairs: list[tuple[Summary, Summary]] = []
     deadline = time.monotonic() + SECONDS
-    # With one seed, an augmentation that is too rare to show between the two reads acts alike on all machines.
+    # With one seed, an augmentation that is too rare to show between the two reads is identical on all machines.
     with seeded_temporarily(loader.dataset):
         summaries = iter(reader)
         for pair in zip(summaries, summaries, strict=True):
