@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.torch.local_steps.shared_loader import LOADER_OPTIONS, DataSettings, SharedLoader
+from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, loader_like
 from kvstore.errors import ConfigError
 
 
@@ -101,7 +101,6 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
     """Return a loader over the whole dataset, as it was before `accelerator.prepare`. Raises ConfigError."""
     if not any(loader is prepared for prepared in internals.prepared(accelerator).loaders):
         return loader
-    options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
     batch_sampler = internals.unsharded_batch_sampler(loader)
     if batch_sampler is None:
         if accelerator.num_processes > 1 and not internals.dispatches_batches(loader):
@@ -109,10 +108,12 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
                 "accelerator.prepare has sharded this stream over the processes of one machine: leave the loader out "
                 "of prepare, and pass it to share_data as it is"
             )
-        return DataLoader(loader.dataset, loader.batch_size, **options)
+        return loader_like(loader, batch_size=loader.batch_size)
     if type(batch_sampler) is not BatchSampler:
-        return DataLoader(loader.dataset, batch_sampler=batch_sampler, **options)  # `share_data` says what is wrong
-    return DataLoader(loader.dataset, batch_sampler.batch_size, sampler=batch_sampler.sampler, **options)
+        return loader_like(loader, batch_sampler=batch_sampler)
+    return loader_like(
+        loader, batch_size=batch_sampler.batch_size, sampler=batch_sampler.sampler, drop_last=batch_sampler.drop_last
+    )
 
 
 def check_shared_data(accelerator: Any) -> None:

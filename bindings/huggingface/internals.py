@@ -3,6 +3,8 @@
 | member | use | why no public hook serves |
 |---|---|---|
 | `_inner_training_loop` | wrapped | no event says which checkpoint or trial a run starts from |
+| `train` | wrapped on the class, by `launch --local-steps` | transformers has no entry point for callbacks |
+| `_len_across_ranks` of Axolotl's sampler | raised, if it exists | it depends on the machine's number of GPUs |
 | `_get_output_dir` | called | a hyperparameter search has a directory for each trial |
 | `_save_checkpoint` | wrapped | `on_save` runs after older checkpoints are deleted |
 | `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
@@ -22,6 +24,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
@@ -33,6 +36,25 @@ from kvstore.bindings.frameworks.patches import Patches, changed, require, requi
 
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
 _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
+
+
+def before_any_training(callback: Callable[[Any], None]) -> None:
+    """Pass every Trainer of this process to `callback` when its `train` is called."""
+    trainer_class = sys.modules["transformers.trainer"].Trainer
+    original = trainer_class.train  # not `_inner_training_loop`, whose source some tools read and replace
+
+    @functools.wraps(original)
+    def train(self: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(self)
+        return original(self, *args, **kwargs)
+
+    trainer_class.train = train
+
+
+def keep_all_packed_batches(loader: Any) -> None:
+    """Axolotl cuts each epoch to the fewest batches that the machine's processes got in a few random trials."""
+    if hasattr(loader.batch_sampler, "_len_across_ranks"):
+        loader.batch_sampler._len_across_ranks = len(loader.dataset)
 
 
 def callbacks_of(trainer: Any, kind: type) -> list[Any]:

@@ -10,12 +10,14 @@ import math
 from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
+from torch.utils.data import DataLoader, SequentialSampler
+
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader, loader_like
 from kvstore.errors import ConfigError
 
 
@@ -101,7 +103,7 @@ class SharedData:
         with Patches() as patches:
             # Otherwise accelerate would shard the loader over the process group.
             patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
-            self._original = get_train_dataloader()
+            self._original = _with_its_batches(get_train_dataloader())
         if self._epochs is not None:
             # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
             longest = 1
@@ -109,6 +111,16 @@ class SharedData:
                 longest = 2 * math.ceil(self._epochs) * len(self._original) + 1
             self._patches.set(trainer.args, "max_steps", longest)
         return self
+
+
+def _with_its_batches(loader: Any) -> Any:
+    """`share_data` shuffles a loader without a sampler. But a Trainer has a fixed order only where it needs one."""
+    if not isinstance(loader, DataLoader):
+        return loader  # `share_data` says what is wrong
+    internals.keep_all_packed_batches(loader)
+    if loader.batch_size is not None and isinstance(loader.sampler, SequentialSampler):
+        return loader_like(loader, batch_sampler=loader.batch_sampler)
+    return loader
 
 
 def _check_stretchable(trainer: Any) -> None:

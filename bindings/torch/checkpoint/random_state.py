@@ -38,28 +38,42 @@ def set_global_state(state: Mapping[str, Any]) -> None:
 
 
 @contextmanager
-def seeded_temporarily(owner: object) -> Iterator[None]:
-    """Seed the global generators for the block. Afterwards they, and those in `owner`'s attributes, are as before."""
+def seeded_temporarily(owner: object, seed: int = 0) -> Iterator[None]:
+    """Seed the global generators, and those in `owner`'s attributes, for the block. Afterwards they are as before."""
+    seed %= 2**32
+    seeds = random.Random(seed)
     with ExitStack() as stack:
         stack.callback(set_global_state, global_state())
-        _restore_generators(owner, stack, _DEPTH, set())
-        random.seed(0)
-        np.random.seed(0)
-        torch.default_generator.manual_seed(0)
+        for generator in _generators(owner, _DEPTH, set()):
+            _seed(generator, seeds.getrandbits(32), stack)
+        random.seed(seed)
+        np.random.seed(seed)
+        torch.default_generator.manual_seed(seed)
         yield
 
 
-def _restore_generators(value: object, stack: ExitStack, depth: int, seen: set[int]) -> None:
+def _seed(generator: Any, seed: int, restore: ExitStack) -> None:
+    if isinstance(generator, random.Random):
+        restore.callback(generator.setstate, generator.getstate())
+        generator.seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        restore.callback(setattr, generator.bit_generator, "state", generator.bit_generator.state)
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    elif isinstance(generator, np.random.RandomState):
+        restore.callback(generator.set_state, generator.get_state())
+        generator.seed(seed)
+    else:
+        restore.callback(generator.set_state, generator.get_state())
+        generator.manual_seed(seed)
+
+
+def _generators(value: object, depth: int, seen: set[int]) -> Iterator[Any]:
     if id(value) in seen:
         return
     seen.add(id(value))
-    if type(value) is random.Random:
-        stack.callback(value.setstate, value.getstate())
-    elif isinstance(value, np.random.Generator):
-        stack.callback(setattr, value.bit_generator, "state", value.bit_generator.state)
-    elif isinstance(value, (np.random.RandomState, torch.Generator)):
-        stack.callback(value.set_state, value.get_state())
+    if type(value) is random.Random or isinstance(value, (np.random.Generator, np.random.RandomState, torch.Generator)):
+        yield value
     elif depth and not isinstance(value, type | type(torch)):  # classes and modules belong to everybody
         members = value[:_LONGEST_LIST] if isinstance(value, list | tuple) else getattr(value, "__dict__", {}).values()
         for member in list(members):
-            _restore_generators(member, stack, depth - 1, seen)
+            yield from _generators(member, depth - 1, seen)

@@ -20,6 +20,7 @@ from kvstore.bindings.torch.description.job import JobDescription, accepts_misma
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.local_steps.batches import Batches
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -28,7 +29,13 @@ from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.samples import Samples
 from kvstore.bindings.torch.local_steps.schedules import Schedules
-from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, check_loader, check_schedulers
+from kvstore.bindings.torch.local_steps.shared_loader import (
+    Data,
+    DataSettings,
+    SharedLoader,
+    check_loader,
+    check_schedulers,
+)
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
@@ -350,9 +357,10 @@ class LocalSteps:
         Every process calls it before its first step. Checkpoints include the position in the data.
 
         Args:
-            loader: a loader over the whole dataset. Its batch size may differ between replicas. A seeded shuffle
-                replaces its sampler, and all batches are full. An `IterableDataset` needs `steps`, an attribute
-                `num_shards` and a method `shard(num_shards, index)`. It is read in this process.
+            loader: a loader over the whole dataset. If it is unshuffled, or only shuffles or shards, the job shuffles
+                the samples into full batches, whose size may differ between replicas. Any other sampler's batches
+                are shared whole. An `IterableDataset` needs `steps`, an attribute `num_shards` and a method
+                `shard(num_shards, index)`. It is read in this process.
             epochs, steps: give one. With `epochs`, each pass over the result is one epoch of the job, however many
                 steps that takes. With `steps`, one pass lasts until that step.
             scheduler: those that step with each optimizer step. They are registered as by `register_state`, with
@@ -361,31 +369,35 @@ class LocalSteps:
             accumulation_steps: the number of batches for each call of `step`.
 
         Raises:
-            ParameterError: an argument is invalid, or the loader's sampler does more than shuffle or shard.
+            ParameterError: an argument is invalid, or the loader's sampler cannot be shared.
             MismatchError: the data, `epochs`, `steps` or `seed` differs between processes, or the job has resumed
                 with other data.
             ConfigError: the data is shared already, or training has begun.
         """
         settings = DataSettings.checked(epochs, steps, accumulation_steps, seed)
         schedulers = check_schedulers(scheduler)
-        data, batch_size = check_loader(loader, settings, self._has_deadline)
+        data, per_batch = check_loader(loader, settings, self._has_deadline)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
-        per_step = batch_size * settings.accumulation_steps
+        per_step = per_batch * settings.accumulation_steps
         self._compare_data(loader, data)
-        samples = self.share_samples(data, settings.seed, per_step, settings)
-        shared = SharedLoader(loader, settings, samples, self._link)
+        size = data.size if isinstance(data, Batches) else data
+        samples = self.share_samples(size, settings.seed, per_step, settings)
+        shared = SharedLoader(loader, data, settings, samples, self._link)
         for one in schedulers:
             self.register_missing_state(one.optimizer, one)
             self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
         return shared
 
-    def _compare_data(self, loader: DataLoader[Any], data: int | Stream) -> None:
+    def _compare_data(self, loader: DataLoader[Any], data: Data) -> None:
         part = Part(accepts=accepts_mismatch())
         if isinstance(data, Stream):  # reading it could take minutes, to fill a shuffle buffer
             part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
         else:
-            part.settings = {"len(dataset)": str(data)}
+            part.settings = {"len(dataset)": str(len(loader.dataset))}
             part.samples = summarize_samples(loader)
+        if isinstance(data, Batches):
+            part.settings["len(loader)"] = str(data.size)
+            part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
         compare_in(self._layout.replica, Subject.DATA, part, member="this replica's rank")
         with self._link.call() as worker:
             if worker is not None:

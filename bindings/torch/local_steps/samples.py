@@ -61,6 +61,11 @@ class Samples:
         for place in self._places():
             yield self._reader.index(place)
 
+    def positions(self) -> Iterator[tuple[int, int]]:
+        """As `indices`, for items that have an order already; see `Reader.position`."""
+        for place in self._places():
+            yield self._reader.position(place)
+
     def _places(self) -> Iterator[int]:
         """Yield this process's places in the reader's draws, without end. What was prefetched earlier comes first."""
         self._notice_store_load()

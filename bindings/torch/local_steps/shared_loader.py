@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import dataclass
+from itertools import starmap
 from typing import Annotated, Any
 
 from msgspec import Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.local_steps.batches import Batches
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.samples import Samples
 from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
@@ -25,6 +27,8 @@ from torch.utils.data import (
 
 _OWNER = "share_data"
 _Positive = Annotated[int, Meta(ge=1)]
+Data = int | Batches | Stream
+"""What the job divides: so many samples, whole batches, or the shards of a stream."""
 LOADER_OPTIONS = (
     "collate_fn",
     "num_workers",
@@ -75,7 +79,9 @@ class SharedLoader:
     that step.
     """
 
-    def __init__(self, loader: DataLoader[Any], settings: DataSettings, samples: Samples, link: WorkerLink) -> None:
+    def __init__(
+        self, loader: DataLoader[Any], data: Data, settings: DataSettings, samples: Samples, link: WorkerLink
+    ) -> None:
         self.dataset = loader.dataset
         self.batch_size = loader.batch_size
         self._settings = settings
@@ -83,9 +89,11 @@ class SharedLoader:
         self._link = link
         if isinstance(samples, StreamSamples):
             self._loader = samples.loader_like(loader)
+        elif isinstance(data, Batches):
+            self._loader = loader_like(loader, batch_sampler=_Sampler(lambda: starmap(data.at, samples.positions())))
         else:
-            options = {name: getattr(loader, name) for name in LOADER_OPTIONS}
-            self._loader = DataLoader(loader.dataset, loader.batch_size, sampler=_Indices(samples), **options)
+            batch_size = loader.batch_sampler.batch_size
+            self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
 
     @property
     def epoch(self) -> float:
@@ -149,26 +157,31 @@ class SharedLoader:
         return steps * self._settings.accumulation_steps
 
 
-class _Indices:
+class _Sampler:
     """The sampler of the inner loader."""
 
-    def __init__(self, samples: Samples) -> None:
-        self._samples = samples
+    def __init__(self, new_iterator: Callable[[], Iterator[Any]]) -> None:
+        self._new_iterator = new_iterator
 
-    def __iter__(self) -> Iterator[int]:
-        return self._samples.indices()
+    def __iter__(self) -> Iterator[Any]:
+        return self._new_iterator()
 
 
-def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tuple[int | Stream, int]:
-    """Return the length of the dataset, or else its stream, and the batch size.
+def loader_like(loader: DataLoader[Any], **sampling: Any) -> DataLoader[Any]:
+    """Return a loader with the same dataset, `collate_fn` and workers."""
+    return DataLoader(loader.dataset, **sampling, **{name: getattr(loader, name) for name in LOADER_OPTIONS})
+
+
+def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tuple[Data, int]:
+    """Return what the job divides, and how many of its items form a batch.
 
     Raises ParameterError if sharing would change the data.
     """
     if not isinstance(loader, DataLoader):
         raise wrong_parameter(_OWNER, "loader", type(loader).__name__, "a torch.utils.data.DataLoader")
-    if loader.batch_size is None or type(loader.batch_sampler) is not BatchSampler:
-        allowed = "None: give the loader a batch_size, since the job decides which samples form a batch"
-        raise wrong_parameter(_OWNER, "loader.batch_sampler", type(loader.batch_sampler).__name__, allowed)
+    if loader.batch_sampler is None:
+        allowed = "a number: give the loader a batch_size, or a batch_sampler"
+        raise wrong_parameter(_OWNER, "loader.batch_size", None, allowed)
     if isinstance(loader.dataset, IterableDataset):
         if settings.epochs is not None:
             allowed = "None for a stream, whose length is unknown: pass `steps`, or set the framework's `max_steps`"
@@ -177,14 +190,21 @@ def check_loader(loader: Any, settings: DataSettings, has_deadline: bool) -> tup
     if not isinstance(loader.dataset, Sized):
         allowed = "a dataset with a length, or an IterableDataset with shards"
         raise wrong_parameter(_OWNER, "loader.dataset", type(loader.dataset).__name__, allowed)
-    sampler = loader.sampler
-    draws_each_once = isinstance(sampler, SequentialSampler | DistributedSampler)
+    if _only_shuffles(loader):
+        return len(loader.dataset), loader.batch_sampler.batch_size
+    return Batches(loader, settings.seed), 1
+
+
+def _only_shuffles(loader: DataLoader[Any]) -> bool:
+    """Whether the job may form the batches itself, which lets batch sizes differ between machines."""
+    if type(loader.batch_sampler).__iter__ is not BatchSampler.__iter__:
+        return False
+    sampler = loader.batch_sampler.sampler
     if isinstance(sampler, RandomSampler):
-        draws_each_once = not sampler.replacement and len(sampler) == len(loader.dataset)
-    if not draws_each_once:
-        allowed = "one that only shuffles or shards, since the job draws each sample once per epoch, in random order"
-        raise wrong_parameter(_OWNER, "loader.sampler", type(sampler).__name__, allowed)
-    return len(loader.dataset), loader.batch_size
+        return not sampler.replacement and len(sampler) == len(loader.dataset)
+    if isinstance(sampler, SequentialSampler):  # it is the default, unless it comes within a `batch_sampler`
+        return loader.batch_size is not None
+    return isinstance(sampler, DistributedSampler)
 
 
 def check_schedulers(given: Any) -> list[Any]:

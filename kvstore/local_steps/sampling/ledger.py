@@ -29,6 +29,17 @@ _HEADER = 2
 """A row is the version and the speed, then one cell for each shard. All are above 0 if the whole row has arrived."""
 
 
+class BatchCount(int):
+    """The number of batches in an epoch over `samples` samples. It is the ledger's size if batches are shared whole."""
+
+    samples: int
+
+    def __new__(cls, batches: int, samples: int) -> BatchCount:
+        count = super().__new__(cls, batches)
+        count.samples = samples
+        return count
+
+
 class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state of a dataset of `size` samples after `version` rounds, in a job with ranks 0 to `workers` - 1.
 
@@ -83,6 +94,21 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     def length(self, shard: int) -> int:
         """Return how many samples a shard has in each epoch."""
         return len(range(shard, self.size, len(self.cursors)))
+
+    def start(self, shard: int) -> int:
+        """Return how many samples the earlier shards have in each epoch."""
+        shortest, longer_shards = divmod(self.size, len(self.cursors))
+        return shard * shortest + min(shard, longer_shards)
+
+    def resized(self, size: int) -> Ledger:
+        """Return a ledger of another size that has been read, in order, for as many epochs as this one."""
+        new = self.new(size, self.seed, self.workers)
+        epochs, rest = divmod(sum(self.cursors) * size // self.size, size)
+        cursors = []
+        for shard in new.shards:
+            in_last_epoch = min(max(rest - new.start(shard), 0), new.length(shard))
+            cursors.append(epochs * new.length(shard) + in_last_epoch)
+        return msgspec.structs.replace(new, cursors=cursors).dealt_evenly(self.workers)
 
     def remaining(self, shard: int, cursor: int) -> int:
         """Return how many samples a shard has from `cursor` to the end of that epoch."""

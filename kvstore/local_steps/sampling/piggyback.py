@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.sampling import plan
-from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
+from kvstore.local_steps.sampling.ledger import MAX_WORKERS, BatchCount, Ledger
 from kvstore.local_steps.sampling.plan import Plan, Planner, Report
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
@@ -55,6 +55,8 @@ def data_settings(size: int, seed: int) -> dict[str, int]:
             "num_shards": size,
             "checksum of seed, the stream's file names and its seeds, as in shuffle(seed=)": seed,
         }
+    if isinstance(size, BatchCount):
+        return {"len(loader)": int(size), "seed": seed}
     return {"len(dataset)": size, "seed": seed}
 
 
@@ -77,9 +79,15 @@ class LedgerPiggyback(Piggyback):
         if is_stream and size < 2 * kv.num_workers:
             allowed = (
                 f"at least {2 * kv.num_workers}, two for each replica that the job may have: split the data into more "
-                "files, call reshard() or to_iterable_dataset(num_shards=...), or lower --max-workers"
+                "files, call reshard() or to_iterable_dataset(num_shards=...), or lower --max-workers. In datasets "
+                "5.0, shuffle() merges shards unless it gets max_buffer_input_shards=1"
             )
             raise wrong_parameter("share_data", "loader.dataset.num_shards", size, allowed)
+        if isinstance(size, BatchCount) and size < 2 * kv.num_workers:
+            allowed = (
+                f"at least {2 * kv.num_workers} batches, two for each replica: lower the batch size or --max-workers"
+            )
+            raise wrong_parameter("share_data", "len(loader)", size, allowed)
         if size < 2 * kv.num_workers:
             allowed = f"at least {2 * kv.num_workers} samples, two for each replica that the job may have"
             raise wrong_parameter("ElasticSampler", "len(dataset)", size, allowed)
@@ -87,7 +95,7 @@ class LedgerPiggyback(Piggyback):
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape
         super().__init__("sampler", (workers, self._ledger_columns + plan.COLUMNS))
-        self._kv, self.schedule = kv, schedule
+        self._kv, self._size, self.schedule = kv, size, schedule
         self._arrived: Ledger | None = None
         self.step = 0
         self._planner: Planner | None = None
@@ -155,6 +163,11 @@ class LedgerPiggyback(Piggyback):
     def load_state(self, state: str | None) -> None:
         kv, own = self._kv, self.reader.ledger
         saved = _decode(state or str(kv.checkpoints.user_state.get(LEDGER, "")))
+        if saved is not None and self._counted_samples(saved.ledger):
+            log.warning(
+                "the checkpoint counts samples, and this job batches: its current epoch may repeat or omit some"
+            )
+            saved = _saved((saved.arrived or saved.ledger).resized(own.size))
         if saved is None or _data_of(saved.ledger) != _data_of(own):
             data = f"{own.size} samples and seed {own.seed}"
             if isinstance(own, StreamLedger):
@@ -168,6 +181,13 @@ class LedgerPiggyback(Piggyback):
         else:
             self.reader, self._arrived = self.reader.new(saved.arrived or saved.ledger, kv.rank), saved.arrived
         self._set_ledger(self.reader.ledger)
+
+    def _counted_samples(self, saved: Ledger) -> bool:
+        """Whether the ledger is that of the samples in this job's batches. gradkv 0.4 shuffled a Trainer's order."""
+        size = self._size
+        if not isinstance(size, BatchCount) or size == size.samples:
+            return False
+        return _data_of(saved) == (Ledger, size.samples, self.reader.ledger.seed)
 
     def _report(self, planner: Planner) -> Report:
         step, throughput = self.step, self._throughput

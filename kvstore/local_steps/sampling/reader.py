@@ -50,6 +50,13 @@ class Reader(msgspec.Struct):
         epoch, offset = divmod(cursor, ledger.length(shard))
         return shuffled(offset * len(ledger.shards) + shard, ledger.size, ledger.seed, epoch)
 
+    def position(self, place: int) -> tuple[int, int]:
+        """As `index`, but unshuffled: return the epoch, and the position in it."""
+        self.draw_until(place + 1)
+        shard, cursor = self.drawn[place]
+        epoch, offset = divmod(cursor, self.ledger.length(shard))
+        return epoch, self.ledger.start(shard) + offset
+
     def draw_until(self, count: int) -> None:
         while len(self.drawn) < count:
             shard = self.current = min(self.next, key=self._urgency) if self.current is None else self.current

@@ -19,7 +19,7 @@ from tests.kvstore.local_steps.test_catch_up import replace
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from torch.optim import lr_scheduler  # noqa: E402
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, WeightedRandomSampler  # noqa: E402
+from torch.utils.data import DataLoader, RandomSampler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
@@ -226,9 +226,8 @@ DATA = range(20)
         (DataLoader(DATA), {"steps": 1, "accumulation_steps": 0}, "accumulation_steps"),
         (DataLoader(DATA), {"steps": 1, "scheduler": 0.1}, "scheduler"),
         (DATA, {"steps": 1}, "a torch.utils.data.DataLoader"),
-        (DataLoader(DATA, sampler=WeightedRandomSampler([1] * 20, 20)), {"steps": 1}, "WeightedRandomSampler"),
-        (DataLoader(DATA, sampler=RandomSampler(DATA, num_samples=5)), {"steps": 1}, "only shuffles or shards"),
-        (DataLoader(DATA, batch_sampler=BatchSampler(DATA, 2, False)), {"steps": 1}, "give the loader a batch_size"),
+        (DataLoader(DATA, sampler=RandomSampler(DATA, num_samples=40)), {"steps": 1}, "repeat every sample"),
+        (DataLoader(DATA, batch_size=None), {"steps": 1}, "give the loader a batch_size"),
     ],
 )
 def test_bad_arguments_are_refused_before_anything_changes(loader, arguments, text):

@@ -1,0 +1,100 @@
+"""`Batches`: the batches of a sampler that does more than shuffle, which the job shares whole.
+
+Every process runs the sampler with the same seed, and so gets the same list for each epoch. The ledger then counts
+batches instead of samples.
+"""
+
+from __future__ import annotations
+
+import operator
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Sized
+from functools import lru_cache
+from itertools import islice
+from typing import Any
+
+from msgspec import msgpack
+
+from kvstore.bindings.torch.checkpoint.random_state import seeded_temporarily
+from kvstore.errors import ParameterError
+from kvstore.local_steps.sampling.ledger import BatchCount
+from kvstore.validation import wrong_parameter
+from torch.utils.data import BatchSampler, DataLoader
+
+_BATCHES_REPEATED = 8
+_EPOCHS_KEPT = 3
+"""Epochs overlap, and a lost worker may leave batches of an earlier one."""
+
+
+class Batches:
+    """Attributes:
+        size: the number of batches in the first epoch. Later epochs are cut, or filled from their start, to match it.
+        checksum: of the first epoch's batches.
+    """  # fmt: skip
+
+    def __init__(self, loader: DataLoader[Any], seed: int) -> None:
+        """Raises ParameterError if the loader's batches cannot be shared."""
+        self._batch_sampler = self._sampler = loader.batch_sampler
+        if type(loader.batch_sampler) is BatchSampler:
+            self._sampler = loader.batch_sampler.sampler
+        self._seed = seed
+        if not isinstance(self._sampler, Sized):
+            raise self._refused("a sampler with a length, since each machine lists the batches of an epoch")
+        with seeded_temporarily(self._batch_sampler, seed):
+            # The length of a sampler that packs, or avoids duplicates, is only an estimate.
+            self._limit = len(self._batch_sampler) + len(loader.dataset)
+        self._of_epoch = lru_cache(_EPOCHS_KEPT)(self._list)
+        first = self._of_epoch(0)
+        self._check(first)
+        self.size = BatchCount(len(first), len(loader.dataset))
+        self.checksum = zlib.crc32(b"".join(first))
+
+    def at(self, epoch: int, position: int) -> Any:
+        batches = self._of_epoch(epoch)
+        return msgpack.decode(batches[position % len(batches)])
+
+    def _list(self, epoch: int, limit: int | None = None) -> list[bytes]:
+        """The batches are encoded, because a list of Python's integers takes eight times the memory."""
+        with seeded_temporarily(self._batch_sampler, self._seed + epoch):
+            for sampler in (self._batch_sampler, getattr(self._batch_sampler, "sampler", None)):
+                if sampler is not None and hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(epoch)
+            return [msgpack.encode(self._plain(batch)) for batch in islice(self._batch_sampler, limit or self._limit)]
+
+    def _plain(self, indices: Any) -> Any:
+        """Return indices as Python's integers. A batch of packed sequences is a list of lists."""
+        if hasattr(indices, "tolist"):
+            indices = indices.tolist()
+        if isinstance(indices, list | range):
+            return [self._plain(inner) for inner in indices]
+        try:
+            return operator.index(indices)
+        except TypeError:
+            raise self._refused(f"a sampler that yields lists of integers, not {type(indices).__name__}") from None
+
+    def _check(self, first: list[bytes]) -> None:
+        if not 0 < len(first) < self._limit:
+            raise self._refused("a sampler that yields at least one batch, and ends after an epoch")
+        if self._list(0, _BATCHES_REPEATED) != first[:_BATCHES_REPEATED]:
+            raise self._refused(
+                "a sampler whose order depends only on set_epoch and on seeded random number generators, since all "
+                "machines need the same batches"
+            )
+        draws = Counter(index for batch in first for index in _flattened(msgpack.decode(batch)))
+        if min(draws.values(), default=0) > 1:
+            raise self._refused(
+                "a sampler that does not repeat every sample, as GRPO's does, since the repeats could go to different "
+                "machines. Give each machine data or a seed of its own, without share_data"
+            )
+
+    def _refused(self, allowed: str) -> ParameterError:
+        return wrong_parameter("share_data", "loader.sampler", type(self._sampler).__name__, allowed)
+
+
+def _flattened(indices: Any) -> Iterator[int]:
+    if isinstance(indices, list):
+        for inner in indices:
+            yield from _flattened(inner)
+    else:
+        yield indices
