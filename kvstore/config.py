@@ -107,6 +107,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     dashboard: the port of the dashboard and of `/metrics`, on localhost, or `off`. Default: any free port.
     imports: modules that servers import, separated by commas, to register optimizers and codecs.
     remote_workers: how many workers of `gradkv launch` join from other machines.
+    local_steps: the settings of the callback that `gradkv launch --local-steps` attaches; launchers set it.
     trace: a file that records what servers and workers do in each round, for viewing in Perfetto.
     progress: how a worker shows a long transfer: `bar`, `log`, `off`, or `auto` for a bar on terminals only.
     log: the log level: debug, info, warning, error or critical.
@@ -157,6 +158,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     dashboard: int | str = ""
     imports: str = ""
     remote_workers: Annotated[int, msgspec.Meta(ge=0)] = 0
+    local_steps: str = ""
     trace: str = ""
     progress: ProgressMode = ProgressMode.AUTO
     log: str = "warning"

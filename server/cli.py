@@ -46,7 +46,7 @@ PORT = click.IntRange(0, 65535)
 LAUNCH_GROUPS = {
     "Everyday options": (
         "--workers", "--remote-workers", "--max-workers", "--host", "--checkpoint-dir", "--gpus-per-worker",
-        "--servers",
+        "--servers", "--local-steps", "--local-steps-option",
     ),
     "Checkpoints and failures": (
         "--resume", "--checkpoint-every", "--max-restarts", "--min-workers", "--timeout", "--grace",
@@ -212,6 +212,14 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 )  # fmt: skip
 @_GPUS
 @click.option("-s", "--servers", type=int, help="Number of servers.  [default: 1; a gossip job has none]")
+@click.option(
+    "--local-steps", is_flag=True,
+    help="Train any Hugging Face Trainer in COMMAND with local steps, on all machines, and share its data among them.",
+)  # fmt: skip
+@click.option(
+    "--local-steps-option", multiple=True, metavar="NAME=VALUE",
+    help="A setting of the attached LocalStepsCallback, such as sync_every=50 or balance=true; repeatable.",
+)  # fmt: skip
 @click.option("--gossip", is_flag=True, help="Run a job without servers, for create('dist_gossip').")
 @click.option(
     "--host", metavar="HOST[:PORT]",
@@ -244,7 +252,7 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 @click.option(
     "--max-workers", metavar="N",
     help="Make the job elastic: it starts with -n workers, and others may join and leave with the printed command, up "
-    "to N at a time. For scripts that use LocalSteps [KVSTORE_MAX_WORKERS].",
+    "to N at a time. For LocalSteps or --local-steps [KVSTORE_MAX_WORKERS].",
 )  # fmt: skip
 @_renamed(
     "--max-restarts", "--restarts", metavar="N",
@@ -278,6 +286,7 @@ def launch(**options: Any) -> int:
     \b
     gradkv launch -n 4 -s 2 -- python train.py
     gradkv launch -H localhost:2,b:2 -- python train.py
+    gradkv launch --local-steps -n 1 --max-workers 8 -- trl sft --config a.yaml
 
     Exits with the code of the first process that failed, and leaves nothing running. With --min-workers or
     --max-restarts, and in a gossip job, training continues without failed workers. The failure of a worker from

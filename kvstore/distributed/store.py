@@ -42,6 +42,7 @@ from kvstore.group.group import Group
 from kvstore.optimizer.spec import check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.piggyback import is_piggyback_key
+from kvstore.runtime.attachment import check_attached
 from kvstore.runtime.delivery import Deliveries
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.interrupts import held
@@ -526,6 +527,7 @@ class DistStore(KVStore):
 
     def _new_key(self, key: Key, array: Any) -> DistKey:
         config = self._config
+        check_attached(config)
         template = describe_value(array, key, config.chunk_elements)
         on_one_server = self._settings.needs_one_server(key, template)
         average = self._average and not is_piggyback_key(key)  # a mean of integers would be rounded

@@ -301,8 +301,8 @@ class EventLoop:
                     self._remote.restart(exit)
                 case Restart(exit):
                     self._start(exit.process)
-                case Dismiss(exit, text):
-                    self._remote.dismiss(exit, text)
+                case Dismiss(exit, text, code):
+                    self._remote.dismiss(exit, text, code)
                     if self._ssh is not None:
                         self._perform(self._ssh.dismissed(supervision, exit, time.monotonic()))
 

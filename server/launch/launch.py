@@ -89,6 +89,7 @@ def launch(options: Mapping[str, Any]) -> int:
         initial=initial,
         servers=servers,
         gossip=options["gossip"],
+        local_steps=_local_steps(options),
         worker_env=variables(options["worker_env"], os.environ),
         server_env=variables(options["server_env"], os.environ),
         prefixed=not options["no_prefix"],
@@ -129,6 +130,19 @@ def _supervise(plan: Plan, make_ssh: Callable[[Plan], SshWorkers] | None) -> int
     finally:
         code = ssh.close(code)
     return code
+
+
+def _local_steps(options: Mapping[str, Any]) -> str:
+    """Return `Plan.local_steps`."""
+    if not options["local_steps"]:
+        if options["local_steps_option"]:
+            raise ConfigError("--local-steps-option needs --local-steps")
+        return ""
+    if options["gossip"]:
+        raise ConfigError("--local-steps needs servers: omit --gossip")
+    from kvstore.local_steps.launch_options import encode_options  # needs NumPy
+
+    return encode_options(options["local_steps_option"])
 
 
 def _addresses(given: str | None, port: int, config: Config, is_tunneled: bool = False) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from kvstore.shared_types import Role
 START = 30.0
 JOIN_TIMEOUT = "900"
 """Seconds in which users start the remote workers, unless KVSTORE_JOIN_TIMEOUT says otherwise."""
-_OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway")
+_OF_JOB = ("root_uri", "root_port", "num_workers", "num_servers", "min_workers", "job", "gateway", "local_steps")
 _OF_ELASTIC_JOB = ("max_workers", "initial_workers")
 _OF_PROCESS = ("role", "worker_id", "server_id", "local_rank")
 SET_BY_LAUNCHER = (HANDED_OVER, *(ENVIRONMENT[name] for name in (*_OF_JOB, *_OF_ELASTIC_JOB, *_OF_PROCESS)))
@@ -50,6 +50,7 @@ class Plan:
 
     command: program and arguments of every worker. The options of `gradkv launch` explain `workers`, `servers`,
         `remote_workers`, `gossip`, `min_workers`, `restarts` and `imports`.
+    local_steps: as in `Config`; '' without `--local-steps`.
     initial: how many workers an elastic job starts with, else 0. `workers` and `remote_workers` then count slots.
     host, port: where the scheduler listens; port 0 lets the system choose.
     public: where remote workers connect, if there are any. Its gateway leads to the scheduler and the servers.
@@ -77,6 +78,7 @@ class Plan:
     remote_workers: int = 0
     initial: int = 0
     gossip: bool = False
+    local_steps: str = ""
     min_workers: int = 0
     restarts: int = 0
     host: str = LOOPBACK
@@ -218,7 +220,9 @@ class Plan:
         given.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
             given = self._behind_gateway(process, given)
-        return given | job
+        if process.role is Role.WORKER and self.local_steps:
+            job |= environment_of(local_steps=self.local_steps)
+        return _with_sitecustomize(given | job)
 
     def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
         """Keep a local process on loopback. Gossip workers are the exception, since their peers connect directly."""
@@ -279,7 +283,16 @@ def plan_of(config: Config, env: Mapping[str, str] | None = None, **fields: Any)
 def joined_environment(job: Mapping[str, str], inherited: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a remote worker. `job`: the variables from the token."""
     passed_on = {name: value for name, value in inherited.items() if name not in (*SET_BY_LAUNCHER, "KVSTORE_TOKEN")}
-    return {**MALLOC_ENVIRONMENT, **passed_on, **environment_of(role=Role.WORKER, gateway=True), **job}
+    own = environment_of(role=Role.WORKER, gateway=True)
+    return _with_sitecustomize({**MALLOC_ENVIRONMENT, **passed_on, **own, **job})
+
+
+def _with_sitecustomize(environment: dict[str, str]) -> dict[str, str]:
+    """Start `--local-steps` in a worker. Each machine adds a directory of its own installation: a token names none."""
+    if not environment.get(ENVIRONMENT["local_steps"]):
+        return environment
+    paths = str(Path(__file__).resolve().with_name("site")), environment.get("PYTHONPATH")
+    return environment | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def thread_limits(workers: int) -> dict[str, str]:

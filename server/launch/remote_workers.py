@@ -297,12 +297,12 @@ class RemoteWorkers:
         if worker is not None and worker.rank == exit.process.rank:
             self._start(worker, f"{exit}; starting a replacement")
 
-    def dismiss(self, exit: Exit, text: str = "") -> None:
+    def dismiss(self, exit: Exit, text: str = "", code: int = 0) -> None:
         """Let the `join` of a worker that has exited exit too, and show `text`."""
         worker = self.by_node.get(exit.node)
         if worker is None:
             return
-        last = structs.replace(worker.assignment, code=0, text=text)
+        last = structs.replace(worker.assignment, code=code, text=text)
         if exit.code != 0:
             last = structs.replace(last, text=f"{exit}; the job does not restart it")
         worker.release(last)

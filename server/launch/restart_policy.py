@@ -35,8 +35,15 @@ WRONG_SETTINGS = 2
 SAME_FAILURE = 3.0
 """Workers that failed up to so many seconds before a server or the scheduler have failed because of it."""
 ALL_LOST = "all workers were lost"
-NEEDS_STORE = "--max-workers is for scripts that create a store and use LocalSteps"
-NO_STORE = "without having used gradkv: a script takes part through LocalSteps, a callback or kvstore.create"
+NEEDS_STORE = "--max-workers is for scripts that create a store and use LocalSteps, or for --local-steps"
+NO_STORE = (
+    "without having used gradkv: a script takes part through LocalSteps, a callback or kvstore.create, and a Hugging "
+    "Face Trainer also through --local-steps"
+)
+NO_TRAINER = (
+    "without training a Hugging Face Trainer, so --local-steps attached nothing. The command has to call "
+    "Trainer.train, and to keep its PYTHONPATH, which `python -I`, sudo and containers do not"
+)
 TOO_FEW = "too few workers were left, and none joined in time"
 
 
@@ -187,6 +194,9 @@ class RestartPolicy:
     def _worker_exited(self, exit: Exit, job: Situation) -> Decision:
         plan = self._plan
         is_missed = self._is_missed(exit, job.roster)
+        is_ours = not exit.is_remote or exit.ssh_rank is not None  # a user can start another `join`
+        if plan.local_steps and is_ours and self.had_no_store(exit, job.roster):
+            return StopJob(f"{exit.process} exited {NO_TRAINER}", 0.0)
         if plan.is_elastic and job.roster.awaits_start and not exit.is_remote and not job.is_draining:
             # The start of an elastic job needs all local workers.
             too_early = f"{exit} before the job had started"

@@ -30,6 +30,7 @@ from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.restart_policy import (
     ALL_LOST,
     NO_STORE,
+    NO_TRAINER,
     Continue,
     Decision,
     Replace,
@@ -78,10 +79,11 @@ class Restart:
 
 @dataclass(frozen=True)
 class Dismiss:
-    """Let the `join` of a remote worker that has exited exit too, and show `text`."""
+    """Let the `join` of a remote worker that has exited exit too, and show `text`. A `code` replaces the worker's."""
 
     exit: Exit
     text: str = ""
+    code: int = 0
 
 
 Action = Exited | Signal | Say | Restart | Dismiss  # `Exited` is sent to the scheduler
@@ -168,15 +170,17 @@ class Supervision:
             return actions  # without a tick, for which the job would seem to lack the process until it is `started`
         if took_part or exit.code != 0:  # see `finished_ranks`
             self._exits.append(exit)
-        remark = ""
+        remark, code = "", 0
         if not self.is_stopped and self.policy.had_no_store(exit, self.roster):
             if exit.is_remote and exit.ssh_rank is None:  # its user can start another `join`
                 remark = f"{process} exited {NO_STORE}"
+                if self.plan.local_steps:
+                    remark, code = f"{process} exited {NO_TRAINER}", 1
                 actions.append(Say(remark))
             elif not self.plan.is_elastic:
                 self._without_store.append(process.rank)
         if exit.is_remote and not self._needs_join(exit):
-            actions.append(Dismiss(exit, remark))
+            actions.append(Dismiss(exit, remark, code))
         return actions + self.tick(now)
 
     def signalled(self, number: int, now: float) -> list[Action]:

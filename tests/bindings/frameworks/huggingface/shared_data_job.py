@@ -1,6 +1,10 @@
 """Checks of `share_data` under the Trainer and accelerate, in one process group. Two ranks run this program."""
 
+import io
+import os
 from collections import Counter
+from contextlib import redirect_stderr
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -13,8 +17,11 @@ from probes import run_checks, same_on_all_ranks, weights
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 from trainer_job import local_steps, trainer_for
+from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from kvstore.bindings.accelerate import use_local_steps
+from kvstore.bindings.huggingface import CompressionCallback, automatic
+from kvstore.bindings.huggingface.internals import callbacks_of
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.local_steps.balance import Balancer
 
@@ -73,6 +80,45 @@ def check_the_trainer_has_the_steps_epochs_and_rates_of_plain_ddp():
     assert summary["train_samples_per_second"] == pytest.approx(8 * summary["train_steps_per_second"], rel=0.01)
 
 
+def check_the_trainer_keeps_the_batches_of_a_fixed_order():
+    seen = shared(train_sampling_strategy="sequential")[0].model.seen
+    assert counts([*zip(seen[::2], seen[1::2], strict=True)]) == {(n, n + 1): 2 for n in range(0, SIZE, 2)}
+
+
+def check_the_trainer_keeps_batches_that_are_grouped_by_length():
+    trainer = trainer_for(local_steps(share_data=True), model=Model(), data=DATA, max_steps=-1, num_train_epochs=2)
+    trainer._get_train_sampler = lambda data: LengthGroupedSampler(2, lengths=[*range(SIZE)])
+    trainer.train()
+    assert counts(trainer.model.seen) == dict.fromkeys(range(SIZE), 2)
+    assert torch.tensor(trainer.model.seen).view(-1, 2).diff().abs().float().mean() < 8, "random pairs differ by 16"
+
+
+def check_the_launchers_callback_is_attached_once_and_only_to_a_trainer_without_one():
+    own, report = local_steps(), io.StringIO()
+    plain, scripted = trainer_for(model=Model(), data=DATA), trainer_for(own, model=Model(), data=DATA)
+    with mock.patch.dict(os.environ, KVSTORE_LOCAL_STEPS='{"sync_every":3}'), redirect_stderr(report):
+        for trainer in (plain, plain, scripted):
+            automatic.attach(trainer)
+        with pytest.raises(ConfigError, match="has a CompressionCallback"):
+            automatic.attach(trainer_for(CompressionCallback(), model=Model(), data=DATA))
+    assert callbacks_of(scripted, type(own)) == [own]
+    (attached,) = callbacks_of(plain, type(own))
+    plain.train()
+    assert attached.local.sync_every == 3 and attached.loader is not None
+    assert [report.getvalue().count(text) for text in ("attached", "keeps its own")] == [dist.get_rank() == 0] * 2
+
+
+def check_a_worker_leaves_an_output_directory_to_the_one_that_has_it():
+    if dist.get_rank() == 1:  # stands for another worker
+        assert automatic._lock(Path("taken"))
+    dist.barrier()
+    trainer = trainer_for(model=Model(), data=DATA)
+    trainer.args.output_dir = "taken"
+    with mock.patch.dict(os.environ, KVSTORE_LOCAL_STEPS="{}", DMLC_WORKER_ID="3"):
+        automatic.attach(trainer)
+    assert trainer.args.output_dir == "taken/worker-3"
+
+
 def check_max_steps_ends_the_trainer_within_an_epoch():
     trainer, events = shared(max_steps=15)
     assert events.epoch_ends == [(12, 1), (15, 1.25)]
@@ -115,8 +161,8 @@ def check_what_the_trainer_cannot_share_is_refused():
         trainer.train()
 
     trainer = trainer_for(local_steps(share_data=True), model=Model(), data=DATA, max_steps=-1)
-    trainer._get_train_sampler = lambda data: torch.utils.data.WeightedRandomSampler([1] * SIZE, SIZE)
-    with pytest.raises(ParameterError, match="WeightedRandomSampler"):
+    trainer._get_train_sampler = lambda data: sorted(2 * [*range(SIZE)])
+    with pytest.raises(ParameterError, match="repeat every sample"):
         trainer.train()
     assert trainer.args.max_steps == -1
 

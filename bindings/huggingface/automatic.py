@@ -1,0 +1,78 @@
+"""Gives each Trainer a `LocalStepsCallback`, under `launch --local-steps`. The launcher's `sitecustomize` loads it."""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import os
+import sys
+from pathlib import Path
+from typing import Any
+from weakref import WeakSet
+
+import torch
+
+from kvstore.bindings.huggingface.base import CommunicationCallback
+from kvstore.bindings.huggingface.internals import before_any_training, callbacks_of
+from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
+from kvstore.config import ENVIRONMENT
+from kvstore.errors import ConfigError
+from kvstore.local_steps.launch_options import OPTION, decode_options
+from kvstore.runtime.attachment import TRAINER_FOUND
+
+_LOCK_FILE = "_gradkv.lock"  # `push_to_hub` skips names that begin with an underscore
+_seen: WeakSet[Any] = WeakSet()
+
+
+def install() -> None:
+    before_any_training(attach)
+
+
+def job_settings() -> dict[str, Any]:
+    return decode_options(os.environ[ENVIRONMENT["local_steps"]])
+
+
+def attach(trainer: Any) -> None:
+    TRAINER_FOUND.set()
+    if trainer in _seen:
+        return
+    name = type(trainer).__name__
+    if callbacks_of(trainer, LocalStepsCallback):
+        report = f"{name} keeps its own LocalStepsCallback, to which {OPTION} does not apply"
+    elif callbacks_of(trainer, CommunicationCallback):
+        raise ConfigError(f"this {name} has a CompressionCallback: remove it, or launch without --local-steps")
+    else:
+        settings = job_settings()
+        LocalStepsCallback(**settings).attach(trainer)
+        arguments = ", ".join(f"{setting}={value!r}" for setting, value in settings.items())
+        report = f"attached LocalStepsCallback({arguments}) to {name}"
+        if _shares_output_dir(trainer):
+            own = Path(trainer.args.output_dir, f"worker-{os.environ[ENVIRONMENT['worker_id']]}")
+            own.mkdir(exist_ok=True)
+            trainer.args.output_dir = str(own)
+            report += f"; it saves to {own}, because another worker uses {own.parent}"
+    _seen.add(trainer)
+    if trainer.is_world_process_zero():
+        sys.stderr.write(f"gradkv: {report}\n")  # tools configure logging in ways that would hide it
+
+
+def _shares_output_dir(trainer: Any) -> bool:
+    """Workers with one command and one disk would overwrite and delete each other's checkpoints."""
+    is_taken = trainer.is_world_process_zero() and not _lock(Path(trainer.args.output_dir))
+    return bool(trainer.accelerator.gather(torch.tensor([int(is_taken)], device=trainer.args.device)).any())
+
+
+def _lock(directory: Path) -> bool:
+    """Hold the directory until this process exits. Return False if another process holds it."""
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory.resolve() / _LOCK_FILE
+    descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o666)
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        os.close(descriptor)
+        return False
+    except OSError:  # this file system has no locks
+        os.close(descriptor)
+    atexit.register(path.unlink, missing_ok=True)
+    return True

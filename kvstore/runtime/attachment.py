@@ -1,0 +1,19 @@
+"""Whether `launch --local-steps` has found a Trainer in this process. The flag must not be silently ignored."""
+
+from __future__ import annotations
+
+import threading
+
+from kvstore.config import Config
+from kvstore.errors import ConfigError
+
+TRAINER_FOUND = threading.Event()
+
+
+def check_attached(config: Config) -> None:
+    """Call it before a key is created. The launcher reports a command that creates none."""
+    if config.local_steps and not TRAINER_FOUND.is_set():
+        raise ConfigError(
+            "--local-steps has found no Hugging Face Trainer to attach to, and this script uses gradkv itself: launch "
+            "it without --local-steps"
+        )
