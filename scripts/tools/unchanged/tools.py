@@ -1,0 +1,130 @@
+"""The tools, as their users would run them. Each trains for two epochs on numbered records, and saves to `out`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+RECORDS, EPOCHS = 256, 2
+PYTHIA, MINILM = "EleutherAI/pythia-14m", "sentence-transformers/all-MiniLM-L6-v2"
+
+
+@dataclass(frozen=True)
+class Tool:
+    """`load` is a command that opens the result, and `weights` the file that has it."""
+
+    packages: tuple[str, ...]
+    files: Mapping[str, str]
+    train: str
+    load: str
+    weights: str = "adapter_model.safetensors"
+    python: str = "3.11"
+
+
+def _jsonl(rows: Iterable[Mapping[str, str]]) -> str:
+    return "".join(f"{json.dumps(row)}\n" for row in rows)
+
+
+def _yaml(**settings: object) -> str:
+    return "".join(f"{name}: {json.dumps(value)}\n" for name, value in settings.items())
+
+
+_PAIRS = [(f"What follows record {number}?", f" It is {number + 1}.") for number in range(RECORDS)]
+_TRAINER = {
+    "model_name_or_path": PYTHIA,
+    "output_dir": "out",
+    "num_train_epochs": EPOCHS,
+    "per_device_train_batch_size": 2,
+    "learning_rate": 0.001,
+    "bf16": False,
+    "report_to": "none",
+}
+_LOAD_ADAPTER = """python -c 'import peft; peft.AutoPeftModelForCausalLM.from_pretrained("out")'"""
+
+TOOLS = {
+    "trl-sft": Tool(
+        packages=("trl[peft]==1.20.0",),
+        files={
+            "sft.yaml": (ROOT / "scripts/examples/sft.yaml").read_text(),
+            "train.txt": "".join(f"{question}{answer}\n" for question, answer in _PAIRS),
+        },
+        # Packing of this kind would cut the records' numbers apart.
+        train=f"trl sft --config sft.yaml --model_name_or_path {PYTHIA} --packing false",
+        load=_LOAD_ADAPTER,
+    ),
+    "trl-dpo": Tool(
+        packages=("trl[peft]==1.20.0",),
+        files={
+            "dpo.yaml": _yaml(**_TRAINER, use_peft=True, datasets=[{"path": "json", "data_files": "train.jsonl"}]),
+            "train.jsonl": _jsonl({"prompt": prompt, "chosen": good, "rejected": " No."} for prompt, good in _PAIRS),
+        },
+        train="trl dpo --config dpo.yaml",
+        load=_LOAD_ADAPTER,
+    ),
+    "llama-factory": Tool(
+        packages=("llamafactory==0.9.5", "torch==2.9.1", "torchvision==0.24.1", "torchaudio==2.9.*"),
+        files={
+            "sft.yaml": _yaml(
+                **_TRAINER,
+                stage="sft",
+                do_train=True,
+                finetuning_type="lora",
+                template="default",
+                dataset="records",
+                dataset_dir=".",
+                gradient_accumulation_steps=1,
+                save_steps=25,  # it resumes from these checkpoints unasked
+            ),
+            "export.yaml": _yaml(
+                model_name_or_path=PYTHIA, adapter_name_or_path="out", template="default", export_dir="merged"
+            ),
+            "dataset_info.json": json.dumps({"records": {"file_name": "train.jsonl"}}),
+            "train.jsonl": _jsonl({"instruction": text, "input": "", "output": answer} for text, answer in _PAIRS),
+        },
+        train="llamafactory-cli train sft.yaml",
+        load="llamafactory-cli export export.yaml",
+    ),
+    "sentence-transformers": Tool(
+        packages=("sentence-transformers[train]==6.3.0",),
+        files={
+            "embed.py": Path(__file__).with_name("embed.py").read_text(),
+            "pairs.jsonl": _jsonl({"anchor": question, "positive": answer} for question, answer in _PAIRS),
+        },
+        train=f"python embed.py {MINILM}",
+        load="""python -c 'import sentence_transformers as st; st.SentenceTransformer("out").encode("a")'""",
+        weights="model.safetensors",
+    ),
+    "axolotl": Tool(
+        packages=("axolotl==0.21.0",),
+        python="3.12",
+        files={
+            "lora.yaml": _yaml(
+                base_model=PYTHIA,
+                datasets=[{"path": "train.jsonl", "ds_type": "json", "type": "completion"}],
+                output_dir="out",
+                num_epochs=EPOCHS,
+                sample_packing=True,
+                sequence_len=24,
+                micro_batch_size=1,
+                gradient_accumulation_steps=1,
+                learning_rate=0.001,
+                optimizer="adamw_torch",
+                adapter="lora",
+                lora_r=8,
+                lora_alpha=16,
+                lora_target_modules=["query_key_value"],
+                special_tokens={"pad_token": "<|padding|>"},
+                attn_implementation="sdpa",
+                bf16=False,
+                fp16=False,
+                dataset_num_proc=1,
+            ),
+            "train.jsonl": _jsonl({"text": question + answer} for question, answer in _PAIRS),
+        },
+        train="axolotl train lora.yaml",
+        load="axolotl merge-lora lora.yaml",
+    ),
+}

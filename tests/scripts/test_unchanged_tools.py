@@ -1,0 +1,17 @@
+"""TRL's own commands under `launch --local-steps`, with a pretrained model."""
+
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from scripts.tools.unchanged.scenario import run
+from scripts.tools.unchanged.tools import TOOLS
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("trl"), reason="pip install '.[trl]' in a clone")]
+
+
+@pytest.mark.parametrize("name", ["trl-sft", "trl-dpo"])
+def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(name, tmp_path):
+    assert run(TOOLS[name], Path(sys.executable), tmp_path).startswith("one model, 2.")
