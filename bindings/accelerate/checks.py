@@ -15,7 +15,7 @@ from kvstore.bindings.accelerate.mesh import check_mesh
 from kvstore.bindings.frameworks.patches import require_for_fsdp2
 from kvstore.bindings.frameworks.wrappers import ddp_around, sharding_of
 from kvstore.bindings.torch.ddp.job import has_other_workers, refuse_sharding_under_launch
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.errors import ConfigError, NotSupportedError
 
 log = logging.getLogger("kvstore")

@@ -21,12 +21,12 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.replica_state import ReplicaState
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.ddp.job import find_job
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.shared_loader import DataSettings
-from kvstore.bindings.torch.parameters import refused
-from kvstore.bindings.torch.store import Compression
+from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 from kvstore.local_steps.settings import Interval

@@ -29,7 +29,7 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
-from kvstore.bindings.torch.initial_sync import synchronize, without_broadcast
+from kvstore.bindings.torch.ddp.wrapping import synchronize, without_broadcast
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 _WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")

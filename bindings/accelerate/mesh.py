@@ -14,9 +14,9 @@ import torch.distributed as dist
 from torch import nn
 
 from kvstore.bindings.accelerate import internals
+from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.ddp.connect import find_machines
-from kvstore.bindings.torch.launched import worker_name
-from kvstore.bindings.torch.sharding import parameter_groups
+from kvstore.bindings.torch.model.sharding import parameter_groups
 from kvstore.errors import ConfigError
 
 log = logging.getLogger("kvstore")

@@ -10,7 +10,7 @@ from torch.utils.data import BatchSampler
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_training import LocalTraining
-from kvstore.bindings.torch.local_steps.shared_loader import DataSettings, SharedLoader, loader_like
+from kvstore.bindings.torch.local_steps.data.shared_loader import DataSettings, SharedLoader, loader_like
 from kvstore.errors import ConfigError
 
 

@@ -21,6 +21,7 @@ from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import sharding_of, uncompiled
 from kvstore.bindings.torch.checkpoint.gather import gather_states
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.fsdp import average_shards
 from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
@@ -30,9 +31,8 @@ from kvstore.bindings.torch.ddp.reducer import Reducer
 from kvstore.bindings.torch.description.job import accepts_mismatch
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
-from kvstore.bindings.torch.parameters import has_elements
-from kvstore.bindings.torch.sharding import parameter_groups
-from kvstore.bindings.torch.store import Compression
+from kvstore.bindings.torch.model.parameters import has_elements
+from kvstore.bindings.torch.model.sharding import parameter_groups
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError

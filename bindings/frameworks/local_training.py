@@ -33,12 +33,12 @@ from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
 from kvstore.bindings.frameworks.wrappers import ddp_around, unwrapped
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.checkpoint.local_steps_files import PATTERN, VERSION
+from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
-from kvstore.bindings.torch.parameters import Exclusion
-from kvstore.bindings.torch.sharding import independent_replicas
-from kvstore.bindings.torch.store import open_store
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
+from kvstore.bindings.torch.model.parameters import Exclusion
+from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
 from kvstore.store import KVStore

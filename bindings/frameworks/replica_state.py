@@ -6,9 +6,9 @@ import io
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
-from kvstore.bindings.torch.paged import load_state_dict
-from kvstore.bindings.torch.parameters import is_sharded
+from kvstore.bindings.torch.model.parameters import is_sharded
 from kvstore.compat.torch_files import load_pickled
 from kvstore.errors import CheckpointError
 

@@ -16,7 +16,7 @@ from kvstore.bindings.accelerate.internals import replace_initial_broadcast
 from kvstore.bindings.frameworks.life_cycle import LifeCycle
 from kvstore.bindings.frameworks.metrics import IntervalMetrics
 from kvstore.bindings.huggingface.internals import AttachedTrainer, TrainerRun, callbacks_of
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.checkpoint.versions import discard, previous_versions, supersede
 from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError

@@ -18,9 +18,9 @@ from kvstore.bindings.frameworks.patches import Patches, require
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.internals import callbacks_of, optimizers_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
 from kvstore.bindings.torch.ddp.job import JobChannel, find_job
-from kvstore.bindings.torch.store import Compression
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError
 

@@ -30,9 +30,9 @@ from kvstore.bindings.huggingface.shared_data import SharedData
 from kvstore.bindings.huggingface.state import load_state, save_state
 from kvstore.bindings.torch.checkpoint.registered import persistent_buffers
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.parameters import named_tensors, refused
+from kvstore.bindings.torch.model.parameters import named_tensors, refused
 from kvstore.errors import ConfigError, PeerLostError
 from kvstore.launchers.startup import TRAINING_UNFINISHED
 from kvstore.local_steps.settings import Interval

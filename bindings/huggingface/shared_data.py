@@ -17,7 +17,7 @@ from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface import internals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader, loader_like
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader, loader_like
 from kvstore.errors import ConfigError
 
 

@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from kvstore.bindings.frameworks.patches import Patches, require
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
-from kvstore.bindings.torch.initial_sync import synchronize, synchronize_unwrapped, without_broadcast
+from kvstore.bindings.torch.ddp.wrapping import synchronize, synchronize_unwrapped, without_broadcast
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")

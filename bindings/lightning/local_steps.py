@@ -21,8 +21,8 @@ from kvstore.bindings.lightning.stopping import check_same_end
 from kvstore.bindings.torch.checkpoint.gather import equalize
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, NotSupportedError

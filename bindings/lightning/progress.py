@@ -10,7 +10,7 @@ from typing import Any
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
 log = logging.getLogger("kvstore")

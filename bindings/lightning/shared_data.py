@@ -13,7 +13,7 @@ from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.lightning import internals
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.shared_loader import SharedLoader
+from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.errors import ConfigError
 
 

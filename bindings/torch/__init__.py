@@ -19,20 +19,23 @@
 | `ServerEmbedding`, `ServerEmbeddingBag` | recommenders, with tables larger than a worker | in the store |
 """
 
+from typing import TYPE_CHECKING
+
 try:
     import torch as _torch  # noqa: F401
 except ModuleNotFoundError as error:
     raise ImportError("kvstore.bindings.torch requires PyTorch: pip install torch", name="torch") from error
 
-from kvstore.bindings.torch.broadcast import broadcast_optimizer_state, broadcast_parameters
+from kvstore.bindings.torch.communication.horovod_api import broadcast_optimizer_state, broadcast_parameters
 from kvstore.bindings.torch.ddp import average_shards, codec_hook, comm_hook, rank_in_job
-from kvstore.bindings.torch.initial_sync import wrap_in_ddp
+from kvstore.bindings.torch.ddp.wrapping import wrap_in_ddp
 from kvstore.bindings.torch.local_steps import LocalSteps
-from kvstore.bindings.torch.local_steps.sampler import ElasticSampler
-from kvstore.bindings.torch.module import Module
+from kvstore.bindings.torch.local_steps.data.sampler import ElasticSampler
+from kvstore.bindings.torch.mxnet_style.module import Module
+from kvstore.bindings.torch.mxnet_style.trainer import Trainer
 from kvstore.bindings.torch.optimizer import DistributedOptimizer
 from kvstore.bindings.torch.sparse.embedding import ServerEmbedding, ServerEmbeddingBag
-from kvstore.bindings.torch.trainer import Trainer
+from kvstore.compat.names import moved_member
 
 __all__ = [
     "DistributedOptimizer",
@@ -50,3 +53,8 @@ __all__ = [
     "rank_in_job",
     "wrap_in_ddp",
 ]
+
+if not TYPE_CHECKING:  # type checkers would accept any name
+
+    def __getattr__(name: str) -> object:
+        return moved_member(__name__, name)

@@ -13,8 +13,27 @@ OPTIMIZER_GROUP = "kvstore.optimizers"
 
 MODULES = {
     "kvstore.bindings.huggingface.callbacks": "kvstore.bindings.huggingface",
+    "kvstore.bindings.torch.broadcast": "kvstore.bindings.torch.communication.horovod_api",
+    "kvstore.bindings.torch.equalize": "kvstore.bindings.torch.communication.differing_tensors",
+    "kvstore.bindings.torch.exchange": "kvstore.bindings.torch.optimizer.exchange",
+    "kvstore.bindings.torch.initial_sync": "kvstore.bindings.torch.ddp.wrapping",
+    "kvstore.bindings.torch.launched": "kvstore.bindings.torch.communication.launched",
+    "kvstore.bindings.torch.local_steps.sampler": "kvstore.bindings.torch.local_steps.data.sampler",
+    "kvstore.bindings.torch.local_steps.samples": "kvstore.bindings.torch.local_steps.data.samples",
+    "kvstore.bindings.torch.local_steps.shared_loader": "kvstore.bindings.torch.local_steps.data.shared_loader",
+    "kvstore.bindings.torch.local_steps.stream": "kvstore.bindings.torch.local_steps.data.stream",
+    "kvstore.bindings.torch.local_steps.stream_checks": "kvstore.bindings.torch.local_steps.data.stream_checks",
+    "kvstore.bindings.torch.module": "kvstore.bindings.torch.mxnet_style.module",
+    "kvstore.bindings.torch.muon": "kvstore.bindings.torch.communication.muon",
+    "kvstore.bindings.torch.parameters": "kvstore.bindings.torch.model.parameters",
     "kvstore.bindings.torch.replacement": "kvstore.bindings.torch.local_steps.schedules",
+    "kvstore.bindings.torch.sharding": "kvstore.bindings.torch.model.sharding",
+    "kvstore.bindings.torch.staging": "kvstore.bindings.torch.communication.staging",
     "kvstore.bindings.torch.states": "kvstore.compat.states",
+    "kvstore.bindings.torch.store": "kvstore.bindings.torch.communication.store",
+    "kvstore.bindings.torch.stored_weights": "kvstore.bindings.torch.mxnet_style.stored_weights",
+    "kvstore.bindings.torch.trainer": "kvstore.bindings.torch.mxnet_style.trainer",
+    "kvstore.bindings.torch.weight_sync": "kvstore.bindings.torch.edits.propagation",
     "kvstore.checkpoint.consensus": "kvstore.compat.consensus",
     "kvstore.compression.twobit": "kvstore.compression.codecs.twobit",
     "kvstore.dist.store": "kvstore.distributed.store",
@@ -50,8 +69,10 @@ MEMBERS = {
 
 
 def moved_member(module: str, name: str) -> Any:
-    """Implement `__getattr__` for a module of `MEMBERS`."""
-    if name not in MEMBERS[module]:
+    """Implement `__getattr__` for a module of `MEMBERS`, or a package that once had some of `MODULES`."""
+    if f"{module}.{name}" in MODULES:
+        return importlib.import_module(f"{module}.{name}")
+    if name not in MEMBERS.get(module, ()):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return getattr(importlib.import_module(MEMBERS[module][name]), name)
 

@@ -1,7 +1,7 @@
 """`Group`: ranks that call collectives together, over a store or a process group.
 
 An implementation provides two operations: an all-gather of small values, and a transfer of large ones. All else is
-written once, here and in `bindings/torch/equalize.py`.
+written once, here and in `bindings/torch/communication/differing_tensors.py`.
 
 | implementation | ranks | source |
 |---|---|---|

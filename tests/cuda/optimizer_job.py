@@ -13,9 +13,10 @@ from torch import nn
 from torch.cuda import _sanitizer
 
 import kvstore
-from kvstore.bindings.torch import DistributedOptimizer, Trainer, comm_hook, exchange
+from kvstore.bindings.torch import DistributedOptimizer, Trainer, comm_hook
+from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.hierarchy import gpus, reductions
-from kvstore.bindings.torch.store import BindingKeys
+from kvstore.bindings.torch.optimizer import exchange
 from kvstore.compression.kernels.choose import host_folder
 from scripts.tools.fake_cuda import counters
 from tests.bindings.frameworks.scenarios import run_scenarios

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.parameters import as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from kvstore.errors import CheckpointError
 from torch import Tensor, nn
 

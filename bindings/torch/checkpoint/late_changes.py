@@ -12,7 +12,7 @@ from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler, represented
 from kvstore.bindings.torch.checkpoint.serialize import serialize
 from kvstore.bindings.torch.edits import StepHooks, checksum
-from kvstore.bindings.torch.parameters import as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from kvstore.errors import KVStoreError, ParameterError
 from torch import Tensor
 from torch.optim import Optimizer

@@ -39,7 +39,7 @@ from kvstore.bindings.torch.checkpoint.local_steps_per_process import (
 )
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, holds_shards, serialize
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint, new_save, read_checkpoint, read_header, write_checkpoint
 from kvstore.checkpoint.layouts import OuterFile, staged
 from kvstore.checkpoint.versions import discard, supersede

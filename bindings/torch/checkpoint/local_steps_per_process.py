@@ -23,7 +23,7 @@ from kvstore.bindings.torch.checkpoint.serialize import (
     warn_of_other_replica,
 )
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.parameters import Parameters, is_sharded
+from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.errors import CheckpointError
 from kvstore.values.dtypes import NDArray
 

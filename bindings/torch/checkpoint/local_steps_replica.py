@@ -11,7 +11,7 @@ import torch
 from kvstore.bindings.torch.checkpoint import local_steps_per_process as per_process
 from kvstore.bindings.torch.checkpoint.local_steps import CheckpointReader, CheckpointWriter
 from kvstore.bindings.torch.checkpoint.local_steps_files import Retention
-from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.model.parameters import Parameters, refused
 
 if TYPE_CHECKING:
     from kvstore.bindings.torch.local_steps.layout import Layout

@@ -12,8 +12,9 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize
+from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.parameters import (
+from kvstore.bindings.torch.model.parameters import (
     Parameters,
     Source,
     as_stored,
@@ -21,7 +22,6 @@ from kvstore.bindings.torch.parameters import (
     is_sharded,
     refused,
 )
-from kvstore.bindings.torch.store import BindingKeys
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.steps import StepCheckpoints

@@ -27,9 +27,9 @@ from safetensors.torch import load
 
 import torch
 from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
+from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
-from kvstore.bindings.torch.paged import load_state_dict
-from kvstore.bindings.torch.parameters import (
+from kvstore.bindings.torch.model.parameters import (
     as_stored,
     has_elements,
     is_sharded,

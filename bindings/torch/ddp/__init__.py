@@ -3,6 +3,7 @@
 | file | job |
 |---|---|
 | `hook`, `fsdp`, `servers` | `codec_hook`, `average_shards` and `comm_hook` |
+| `wrapping` | `wrap_in_ddp`: creates DDP without its broadcast of the whole model |
 | `buckets` | names parameters, and finds their gradients in a flat tensor |
 | `reducer` | runs the all-reduce of flat tensors in a background thread |
 | `connect`, `layout` | find the machines of a process group, and open the channels within and between them |

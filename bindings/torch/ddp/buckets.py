@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Any, NoReturn, TypeAlias, TypeVar
 
 from kvstore.bindings.torch.ddp.plan import Gradient
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import FLOATS
 from kvstore.errors import ConfigError, NotSupportedError, nearest_first
 from kvstore.values.dtypes import DTYPES

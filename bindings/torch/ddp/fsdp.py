@@ -19,14 +19,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.communication.differing_tensors import equalize
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job import refuse_sharding_under_launch
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
-from kvstore.bindings.torch.equalize import equalize
-from kvstore.bindings.torch.parameters import check_materialized, refused
-from kvstore.bindings.torch.sharding import check_averaging, parameter_groups, stop_replicating
-from kvstore.bindings.torch.store import Compression
+from kvstore.bindings.torch.model.parameters import check_materialized, refused
+from kvstore.bindings.torch.model.sharding import check_averaging, parameter_groups, stop_replicating
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from torch import Tensor, nn

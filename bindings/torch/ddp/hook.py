@@ -14,15 +14,15 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from kvstore.bindings.torch.communication.muon import MuonWatcher
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns, hook_factory
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job import Job, find_job, has_other_workers, job_to_average_over
 from kvstore.bindings.torch.ddp.job_average import JobAverage, check_ddp
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.state import Saved
-from kvstore.bindings.torch.muon import MuonWatcher
-from kvstore.bindings.torch.parameters import refused
-from kvstore.bindings.torch.store import Compression
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, NotSupportedError

@@ -17,12 +17,12 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 from kvstore import joined
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import open_store
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, Steps, finish
 from kvstore.bindings.torch.ddp.connect import lone_channel
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.store_channel import KEY_PREFIX, StoreChannel
-from kvstore.bindings.torch.launched import worker_name
-from kvstore.bindings.torch.store import open_store
 from kvstore.config import ENVIRONMENT, read_config
 from kvstore.errors import ConfigError, NotSupportedError
 from kvstore.factory import STORES

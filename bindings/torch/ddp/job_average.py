@@ -17,13 +17,13 @@ from typing import Any
 import numpy as np
 
 import torch
+from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.ddp.buckets import Names
 from kvstore.bindings.torch.ddp.channel import finish
 from kvstore.bindings.torch.ddp.connect import connect_within
 from kvstore.bindings.torch.ddp.job import Job, JobChannel
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.reducer import Reducer
-from kvstore.bindings.torch.equalize import equalize
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import CheckpointError, NotSupportedError
 from torch import Tensor, nn

@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.bindings.torch.ddp.job import Job, JobChannel
 from kvstore.bindings.torch.description.data import summarize_samples
 from kvstore.bindings.torch.description.job import accepts_mismatch
-from kvstore.bindings.torch.local_steps.shared_loader import LOADER_OPTIONS
+from kvstore.bindings.torch.local_steps.data.shared_loader import LOADER_OPTIONS
 from kvstore.errors import ConfigError
 from kvstore.group.description import Part, Subject, compare_in
 from torch.utils.data import (

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import torch
+from kvstore.bindings.torch.communication.store import Compression, propagating
 from kvstore.bindings.torch.ddp.all_reduce import Coder, all_reduce
 from kvstore.bindings.torch.ddp.channel import BaseChannel, Steps
 from kvstore.bindings.torch.ddp.checks import FingerprintExchange, Settings, settings_of
@@ -20,9 +21,8 @@ from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.plan import Gradient, Piece, Plan, segments
 from kvstore.bindings.torch.ddp.state import UNSENT, Memory, Saved
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
-from kvstore.bindings.torch.store import Compression, propagating
 from kvstore.compression.batched.slots import supports
 from kvstore.compression.codec import Params
 from kvstore.compression.kernels.choose import encodes_on_device

@@ -8,10 +8,17 @@ from functools import partial
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.communication.store import (
+    BindingKeys,
+    Compression,
+    Store,
+    check_settings,
+    open_store,
+    propagating,
+)
 from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns, hook_factory
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
-from kvstore.bindings.torch.store import BindingKeys, Compression, Store, check_settings, open_store, propagating
 from kvstore.runtime.handle import Handle
 from torch import Tensor, nn
 from torch.futures import Future

@@ -13,7 +13,7 @@ import numpy as np
 
 import torch
 from kvstore.bindings.torch.checkpoint.random_state import seeded_temporarily
-from kvstore.bindings.torch.parameters import has_elements
+from kvstore.bindings.torch.model.parameters import has_elements
 from torch.utils.data import DataLoader
 
 MOST_SAMPLES, FEWEST_SAMPLES, MOST_FIELDS = 32, 4, 8

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.edits.frozen import is_plain_parameter
-from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements, is_sharded
 from kvstore.group.description import Part, as_text
 from torch import Tensor, nn
 

@@ -8,8 +8,9 @@
 | `modified` | finds the frozen parameters that no longer have their initial values |
 | `max_norm` | finds the embeddings that edit their own table |
 | `hooks` | calls an observer around each step of the given optimizers |
+| `propagation` | gives an edit to all ranks, if the optimizer runs on every worker |
 
-The bindings act on the findings in `local_steps/edit_observer.py`, `weight_sync.py` and `stored_weights.py`.
+`local_steps/edit_observer.py` and `mxnet_style/stored_weights.py` act on the findings too.
 """
 
 from kvstore.bindings.torch.edits.detector import Edits, check_switch

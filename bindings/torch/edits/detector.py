@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms, start_norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
-from kvstore.bindings.torch.parameters import Parameters, as_stored, refused
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, refused
 from torch import Tensor
 
 log = logging.getLogger("kvstore")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 
 import torch
-from kvstore.bindings.torch.parameters import as_stored
+from kvstore.bindings.torch.model.parameters import as_stored
 from kvstore.compression.batched.transfers import host_like
 from torch import Tensor
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, fingerprint, norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
-from kvstore.bindings.torch.parameters import Parameters, as_stored, is_sharded
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, is_sharded
 from torch import Tensor
 
 DRIFT = 0.5

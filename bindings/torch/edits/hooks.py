@@ -6,7 +6,7 @@ import weakref
 from typing import Any, Protocol
 
 import torch
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from torch.optim import Optimizer
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint
 from kvstore.bindings.torch.edits.frozen import is_plain_parameter, rounding_of
-from kvstore.bindings.torch.parameters import as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from torch import Tensor, nn
 
 

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.communication.staging import copy_to_host, host_buffers, through_host
 from kvstore.bindings.torch.hierarchy.gpus import Gpus, find_obstacle
-from kvstore.bindings.torch.staging import copy_to_host, host_buffers, through_host
 from kvstore.compression.batched.transfers import copy_to_device
 from kvstore.distributed.hierarchy.meetings import Meetings, Notice, Offer
 from kvstore.distributed.hierarchy.peers import Peers, Topic

@@ -27,9 +27,7 @@ its shard.
 | `final_state` | gives all workers the same `state_dict` in `finish` |
 | `handover` | gives the job's EMA teacher to a worker that has joined or was faulty |
 | `recovery` | resets optimizers and buffers after a replica was left out of a round |
-| `shared_loader` | the result of `share_data`, which also says when the job ends |
-| `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
-| `stream`, `stream_checks` | read the shards of a stream; refuse one whose shards do not partition it |
+| `data/` | `share_data` and `ElasticSampler` |
 | `store_view` | `local.kvstore` in a replica of several processes |
 | `schedules`, `scheduler_chain` | keep the learning-rate schedulers at the job's step; set them to a position |
 | `schedule_reports` | their positions on each worker, which the rounds carry |

@@ -15,34 +15,34 @@ from msgspec import Meta
 
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
+from kvstore.bindings.torch.communication.store import Compression, Store
 from kvstore.bindings.torch.description.data import summarize_samples
 from kvstore.bindings.torch.description.job import JobDescription, accepts_mismatch
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
-from kvstore.bindings.torch.local_steps.batches import Batches
-from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
-from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.local_steps.round_check import RoundCheck
-from kvstore.bindings.torch.local_steps.samples import Samples
-from kvstore.bindings.torch.local_steps.schedules import Schedules
-from kvstore.bindings.torch.local_steps.shared_loader import (
+from kvstore.bindings.torch.local_steps.data.batches import Batches
+from kvstore.bindings.torch.local_steps.data.samples import Samples
+from kvstore.bindings.torch.local_steps.data.shared_loader import (
     Data,
     DataSettings,
     SharedLoader,
     check_loader,
     check_schedulers,
 )
+from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
+from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
+from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
+from kvstore.bindings.torch.local_steps.link import WorkerLink
+from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.replica import Replica
+from kvstore.bindings.torch.local_steps.round_check import RoundCheck
+from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
-from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.local_steps.wrappers import contained_in, reshard
-from kvstore.bindings.torch.parameters import Exclude, Source, refused
-from kvstore.bindings.torch.store import Compression, Store
+from kvstore.bindings.torch.model.parameters import Exclude, Source, refused
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO

@@ -17,7 +17,7 @@ from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.round_facts import Fact
 from kvstore.bindings.torch.local_steps.worker import Worker
-from kvstore.bindings.torch.parameters import Change, Parameters
+from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
 from kvstore.store import KVStore
 

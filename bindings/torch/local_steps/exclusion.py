@@ -8,7 +8,7 @@ from typing import Any
 
 import torch.distributed as dist
 from kvstore.bindings.torch.local_steps.wrappers import Wrappers, ranks_of
-from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, named_tensors
+from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
 from kvstore.errors import ConfigError
 from torch import Tensor, nn
 

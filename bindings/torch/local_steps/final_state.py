@@ -6,10 +6,10 @@ data, and so do some frozen parameters, such as an EMA teacher's.
 
 from __future__ import annotations
 
-from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.store import KVStore
 
 

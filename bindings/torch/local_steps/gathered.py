@@ -15,7 +15,7 @@ import torch
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.requests import Requests
-from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements, is_sharded
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements, is_sharded
 from torch import Tensor, nn
 
 

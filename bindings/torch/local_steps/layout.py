@@ -25,12 +25,12 @@ from weakref import WeakSet
 
 import torch.distributed as dist
 from kvstore import joined, store_name
-from kvstore.bindings.torch.launched import worker_name
+from kvstore.bindings.torch.communication.launched import worker_name
+from kvstore.bindings.torch.communication.store import Store, open_store
 from kvstore.bindings.torch.local_steps import wrappers
 from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.parameters import Parameters, refused
-from kvstore.bindings.torch.sharding import check_averaging
-from kvstore.bindings.torch.store import Store, open_store
+from kvstore.bindings.torch.model.parameters import Parameters, refused
+from kvstore.bindings.torch.model.sharding import check_averaging
 from kvstore.checkpoint.layouts import find_checkpoint
 from kvstore.config import ENVIRONMENT, Config, read_config
 from kvstore.distributed.store import DistStore

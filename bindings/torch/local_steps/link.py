@@ -18,7 +18,7 @@ from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.recovery import RECOVER_SHARDS, recover
 from kvstore.bindings.torch.local_steps.requests import Requests
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure

@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from kvstore.bindings.torch.edits.hooks import StepHooks, StepObserver, unwrap
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.compat import discovery
 from kvstore.errors import ParameterError

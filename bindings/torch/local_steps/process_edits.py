@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvstore.bindings.torch.edits import Edits, FrozenEdits
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 
 import torch
+from kvstore.bindings.torch.checkpoint.paged import has_paged, reset_paged
 from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
-from kvstore.bindings.torch.paged import has_paged, reset_paged
-from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 
 log = logging.getLogger("kvstore")
 

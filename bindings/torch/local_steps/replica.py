@@ -13,7 +13,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.edits import checksum
-from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import ConfigError
 from kvstore.group.group import Gathered, Group
 from kvstore.launchers.process_group import leader_timeout, new_subgroups

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.undone import FEWEST_STEPS, Evidence, Sample, sample, weigh
 from kvstore.errors import ConfigError

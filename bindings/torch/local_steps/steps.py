@@ -11,14 +11,14 @@ from functools import partial
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
+from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import recover
-from kvstore.bindings.torch.local_steps.samples import Samples, warn_if_elastic
 from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.worker import Worker
-from kvstore.bindings.torch.parameters import Parameters, is_sharded
+from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
 from kvstore.group.description import Subject
 
 log = logging.getLogger("kvstore")

@@ -12,11 +12,12 @@ from weakref import WeakKeyDictionary
 import msgspec
 import numpy as np
 
-from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.late_changes import LateChanges
 from kvstore.bindings.torch.checkpoint.local_steps import PROGRESS
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors, RegisteredState
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_tensors
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_weights
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
@@ -28,8 +29,7 @@ from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.round_facts import Fact, RoundFacts
 from kvstore.bindings.torch.local_steps.schedule_reports import ScheduleReports
-from kvstore.bindings.torch.parameters import Change, Parameters, as_stored, is_sharded
-from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors
+from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.group.description import Subject

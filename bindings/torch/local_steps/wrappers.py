@@ -8,8 +8,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
-from kvstore.bindings.torch.parameters import Parameters, is_sharded, refused
-from kvstore.bindings.torch.sharding import independent_shards
+from kvstore.bindings.torch.model.parameters import Parameters, is_sharded, refused
+from kvstore.bindings.torch.model.sharding import independent_shards
 from kvstore.compat import discovery
 from kvstore.errors import ConfigError
 from torch import nn

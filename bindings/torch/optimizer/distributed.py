@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.exchange import Timing
+from kvstore.bindings.torch.communication.store import Compression, Store
+from kvstore.bindings.torch.model.parameters import Exclude, refused
+from kvstore.bindings.torch.optimizer.exchange import Timing
 from kvstore.bindings.torch.optimizer.stepping import Stepping
-from kvstore.bindings.torch.parameters import Exclude, refused
 from kvstore.bindings.torch.sparse.gradients import SparseParameters
-from kvstore.bindings.torch.store import Compression, Store
 from kvstore.compat.callers import caller_reads_gradients
 from kvstore.store import KVStore
 from torch import Tensor

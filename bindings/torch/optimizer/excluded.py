@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors
-from kvstore.bindings.torch.paged import load_state_dict
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from torch import Tensor
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 import torch
-from kvstore.bindings.torch.store import BindingKeys
+from kvstore.bindings.torch.communication.store import BindingKeys
 from torch import Tensor
 
 

@@ -12,14 +12,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
-from kvstore.bindings.torch.edits import check_switch
-from kvstore.bindings.torch.exchange import GradientExchange, Timing
-from kvstore.bindings.torch.muon import warn_if_muon
-from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
-from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
-from kvstore.bindings.torch.parameters import Exclude, Parameters, Source, is_sharded, named_tensors, refused
-from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
-from kvstore.bindings.torch.store import (
+from kvstore.bindings.torch.communication.muon import warn_if_muon
+from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
     Store,
@@ -28,8 +22,14 @@ from kvstore.bindings.torch.store import (
     open_store,
     propagating,
 )
+from kvstore.bindings.torch.edits import check_switch
+from kvstore.bindings.torch.edits.propagation import WeightSync
+from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, is_sharded, named_tensors, refused
+from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
+from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
+from kvstore.bindings.torch.optimizer.losses import MeanLoss, may_read_loss
+from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
-from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.errors import ConfigError, KVStoreError, NotSupportedError, is_aborted
 from torch import Tensor, nn
 

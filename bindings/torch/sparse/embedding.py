@@ -16,9 +16,9 @@ from functools import cache, partial
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.communication.store import Store, open_store
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.table import Table
-from kvstore.bindings.torch.store import Store, open_store
 from kvstore.errors import ArrayError, ConfigError
 from kvstore.optimizer.spec import make_spec
 from kvstore.store import KVStore

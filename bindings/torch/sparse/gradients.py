@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 import torch
-from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.errors import nearest_first
 from kvstore.values.rows import RowSparse
 from torch import Tensor, nn

@@ -5,7 +5,7 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 import torch
-from kvstore.bindings.torch.parameters import refused
+from kvstore.bindings.torch.model.parameters import refused
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.store import KVStore
 from kvstore.values.rows import RowSparse

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 from kvstore.bindings.torch.edits import checksum
-from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 from kvstore.bindings.torch.weight_copies.named import NamedCopies, Names
 from kvstore.bindings.torch.weight_copies.search import (
     ORIGIN,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
-from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.bindings.torch.weight_copies.search import can_be_copy, states_of
 from kvstore.errors import nearest_first
 from torch import Tensor

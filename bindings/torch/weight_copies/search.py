@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.edits import checksum
-from kvstore.bindings.torch.parameters import Parameters, as_stored, has_elements
+from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 from torch import Tensor
 
 ORIGIN = "x0"

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 import torch
-from kvstore.bindings.torch.parameters import as_stored
+from kvstore.bindings.torch.model.parameters import as_stored
 from torch import Tensor
 
 SAMPLE = 2048

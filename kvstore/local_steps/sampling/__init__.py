@@ -6,6 +6,6 @@
 | `ledger` | what all workers agree on: how far each shard is read, and who reads it next |
 | `reader` | one worker's draws between two rounds |
 | `stream` | the ledger and the reader for shards of unknown length |
-| `plan` | the step at which the job ends, and its progress until then |
+| `plan`, `progress` | decide at which step the job ends; its progress until then |
 | `piggyback` | sends the ledger with the rounds, and keeps it in checkpoints |
 """

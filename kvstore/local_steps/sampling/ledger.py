@@ -17,7 +17,7 @@ from collections.abc import Container, Mapping, Sequence
 import msgspec
 import numpy as np
 
-from kvstore.local_steps.sampling.plan import Plan
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.values.dtypes import NDArray
 
 SHARDS = 256

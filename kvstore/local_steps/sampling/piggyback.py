@@ -12,7 +12,8 @@ import msgspec
 from kvstore.errors import CheckpointError
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import MAX_WORKERS, BatchCount, Ledger
-from kvstore.local_steps.sampling.plan import Plan, Planner, Report
+from kvstore.local_steps.sampling.plan import Planner, Report
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.sampling.stream import ShardCount, StreamLedger, StreamReader
 from kvstore.local_steps.schedule import Schedule

@@ -15,7 +15,7 @@ import transformers
 
 from kvstore.bindings.torch.description.data import summarize_samples
 from kvstore.bindings.torch.description.model import describe_configuration, describe_weights
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.group.description import Part, Subject, encode
 
 SAMPLES, TOKENS, PARTS = 10_000_000, 512, 1000

@@ -16,7 +16,7 @@ import click
 import torch
 
 from kvstore.bindings.torch.edits import Edits, StepHooks
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 
 
 class Training:

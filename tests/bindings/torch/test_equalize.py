@@ -8,8 +8,8 @@ from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch import equalize as module  # noqa: E402
-from kvstore.bindings.torch.equalize import equalize  # noqa: E402
+from kvstore.bindings.torch.communication import differing_tensors as module  # noqa: E402
+from kvstore.bindings.torch.communication.differing_tensors import equalize  # noqa: E402
 
 
 def tensors_of(rank):

@@ -138,7 +138,7 @@ def shown(regression: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[..., str
     def fit(terminal: bool) -> str:
         file = io.StringIO()
         console = partial(Console, file=file, force_terminal=terminal, width=100, legacy_windows=False)
-        monkeypatch.setattr("kvstore.bindings.torch.module.Console", console)
+        monkeypatch.setattr("kvstore.bindings.torch.mxnet_style.module.Console", console)
         batches = [(regression.inputs[i], regression.targets[i]) for i in range(3)]
         Module(regression.model(), MSE, "device").fit(batches, 2, validation=batches)
         return file.getvalue()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from kvstore.compat.names import MODULES
 
 ROOT = Path(__file__).resolve().parents[3]
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
@@ -37,3 +40,11 @@ def test_imports_without_the_modules_that_windows_lacks() -> None:
     hidden = "import sys, torch; sys.modules.update(dict.fromkeys(['fcntl', 'resource', 'pwd', 'termios']))\n"
     done = run(f"{hidden}from kvstore.bindings.torch import codec_hook", ROOT)
     assert done.returncode == 0, done.stderr
+
+
+def test_released_paths_of_moved_modules_still_import():
+    package = pytest.importorskip("kvstore.bindings.torch")
+    assert package.trainer.Trainer is package.Trainer
+    for old, new in MODULES.items():
+        if old.startswith(package.__name__):
+            assert importlib.import_module(old) is importlib.import_module(new)

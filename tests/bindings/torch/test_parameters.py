@@ -10,7 +10,7 @@ from kvstore.errors import ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.parameters import Parameters, named_tensors  # noqa: E402
+from kvstore.bindings.torch.model.parameters import Parameters, named_tensors  # noqa: E402
 
 
 def parameter(*shape: int, trained: bool = True) -> Any:

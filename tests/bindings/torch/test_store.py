@@ -13,8 +13,8 @@ from kvstore.runtime.handle import Handle
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch import store as torch_store  # noqa: E402
-from kvstore.bindings.torch.store import BindingKeys, broadcast_tensors, open_store, propagating  # noqa: E402
+from kvstore.bindings.torch.communication import store as torch_store  # noqa: E402
+from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_tensors, open_store, propagating  # noqa: E402
 
 HALF = {"type": "2bit", "threshold": 0.5}
 QUARTER = {"type": "2bit", "threshold": 0.25}

@@ -11,7 +11,8 @@ import kvstore
 from kvstore.local_steps.sampling import plan
 from kvstore.local_steps.sampling.ledger import Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.plan import Plan, Planner, Report
+from kvstore.local_steps.sampling.plan import Planner, Report
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import Timing

@@ -26,7 +26,7 @@ from kvstore import joined
 from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
-from kvstore.bindings.torch.sharding import parameter_groups
+from kvstore.bindings.torch.model.sharding import parameter_groups
 from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from tests.bindings.frameworks.searches import search_allowed

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Subset  # noqa: E402
 from kvstore.bindings.torch.description import data  # noqa: E402
 from kvstore.bindings.torch.description.model import describe_configuration, describe_weights  # noqa: E402
 from kvstore.bindings.torch.description.optimizer import Hyperparameters  # noqa: E402
-from kvstore.bindings.torch.parameters import Parameters  # noqa: E402
+from kvstore.bindings.torch.model.parameters import Parameters  # noqa: E402
 
 
 @pytest.fixture(autouse=True)

@@ -54,7 +54,7 @@ class Training:
 
 @pytest.fixture
 def training(make_job: Any, regression: Any, monkeypatch: pytest.MonkeyPatch) -> Training:
-    monkeypatch.setattr("kvstore.bindings.torch.exchange.FUSED", 1)  # each gradient leaves at once
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)  # each gradient leaves at once
     return Training(make_job(2, 1), regression)
 
 

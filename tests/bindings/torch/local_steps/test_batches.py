@@ -15,7 +15,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from kvstore.bindings.torch.local_steps.batches import Batches  # noqa: E402
+from kvstore.bindings.torch.local_steps.data.batches import Batches  # noqa: E402
 
 pytestmark = pytest.mark.slow
 DATA = range(1200)

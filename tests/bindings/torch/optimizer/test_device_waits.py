@@ -11,15 +11,15 @@ pytestmark = pytest.mark.gpu
 
 PROGRAM = """
 import contextlib, json, threading, torch
-import kvstore.bindings.torch.store, kvstore.compression.batched.pushes
+import kvstore.bindings.torch.communication.store, kvstore.compression.batched.pushes
 from kvstore.bindings.torch import DistributedOptimizer
 from scripts.tools.fake_cuda import counters
 from tests.cuda.threads import watch_new_threads
 from tests.kvstore.conftest import Job
 
 device, here, threads_on_gpu = torch.device("cuda"), threading.local(), watch_new_threads()
-kvstore.bindings.torch.store.node_name = lambda: here.machine
-kvstore.bindings.torch.exchange.FUSED = kvstore.compression.batched.pushes.SLAB = 64 * 128  # as if matrices were large
+kvstore.bindings.torch.communication.store.node_name = lambda: here.machine
+kvstore.bindings.torch.optimizer.exchange.FUSED = kvstore.compression.batched.pushes.SLAB = 64 * 128  # as if matrices were large
 
 
 def prepare(kv, machines, where, compression):

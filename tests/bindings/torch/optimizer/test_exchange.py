@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
-from kvstore.bindings.torch.exchange import FUSED  # noqa: E402
+from kvstore.bindings.torch.optimizer.exchange import FUSED  # noqa: E402
 
 
 def sgd(parameters: Any) -> Any:
@@ -71,7 +71,7 @@ def test_gradients_of_another_device_that_come_while_some_are_encoded(
     def on_the_other_device() -> None:
         second.grad = torch.ones(10)
         with monkeypatch.context() as patch:  # it belongs to the first thread's backward pass
-            patch.setattr("kvstore.bindings.torch.exchange.after_backward", lambda _: None)
+            patch.setattr("kvstore.bindings.torch.optimizer.exchange.after_backward", lambda _: None)
             optimizer._stepping.exchange._accumulated("parameter.1")
 
     def encode(key: Any, value: Any, out: Any, priority: int) -> Any:

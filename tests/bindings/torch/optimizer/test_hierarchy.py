@@ -27,8 +27,8 @@ TOPK = {"type": "topk", "ratio": 0.1, "pull": "none"}
 def on_machines(make_job, monkeypatch):
     """`on_machines("aab", train, ...)` returns what `train(store)` returns on each rank."""
     here = threading.local()
-    monkeypatch.setattr("kvstore.bindings.torch.store.node_name", lambda: here.machine)
-    monkeypatch.setattr("kvstore.bindings.torch.exchange.FUSED", 1)
+    monkeypatch.setattr("kvstore.bindings.torch.communication.store.node_name", lambda: here.machine)
+    monkeypatch.setattr("kvstore.bindings.torch.optimizer.exchange.FUSED", 1)
 
     def run(machines, train, **settings):
         def placed(store):

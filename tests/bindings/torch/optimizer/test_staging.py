@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.staging import pack
+from kvstore.bindings.torch.communication.staging import pack
 
 
 @pytest.mark.parametrize(("width", "layers"), [(768, 3), (720, 8), (2560, 5), (4096, 9)])

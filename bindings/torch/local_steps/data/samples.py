@@ -16,7 +16,7 @@ from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
-from kvstore.local_steps.sampling.plan import Plan
+from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.store import KVStore
 

@@ -9,15 +9,10 @@ from typing import Annotated, Any, TypeAlias, cast
 from msgspec import Meta
 
 import torch
-from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states
-from kvstore.bindings.torch.edits import check_switch
-from kvstore.bindings.torch.optimizer import DistributedOptimizer
-from kvstore.bindings.torch.parameters import Change, Parameters, Source, refused
-from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
-from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
-from kvstore.bindings.torch.store import (
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.communication.store import (
     BindingKeys,
     Compression,
     Store,
@@ -25,9 +20,14 @@ from kvstore.bindings.torch.store import (
     check_settings,
     open_store,
 )
-from kvstore.bindings.torch.stored_weights import StoredWeights
+from kvstore.bindings.torch.edits import check_switch
+from kvstore.bindings.torch.edits.propagation import WeightSync
+from kvstore.bindings.torch.model.parameters import Change, Parameters, Source, refused
+from kvstore.bindings.torch.mxnet_style.stored_weights import StoredWeights
+from kvstore.bindings.torch.optimizer import DistributedOptimizer
+from kvstore.bindings.torch.sparse.embedding import scale_gradients, tables_among
+from kvstore.bindings.torch.sparse.gradients import SparseGradients, SparseParameters, scale
 from kvstore.bindings.torch.weight_copies.copies import followed_by_masters
-from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.checkpoint.format import Checkpoint, read_header
 from kvstore.errors import ConfigError, UnknownNameError
 from kvstore.optimizer.schedules import Rate

@@ -11,10 +11,10 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
-from kvstore.bindings.torch.local_steps.batches import Batches
+from kvstore.bindings.torch.local_steps.data.batches import Batches
+from kvstore.bindings.torch.local_steps.data.samples import Samples
+from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
 from kvstore.bindings.torch.local_steps.link import WorkerLink
-from kvstore.bindings.torch.local_steps.samples import Samples
-from kvstore.bindings.torch.local_steps.stream import Stream, StreamSamples
 from kvstore.validation import convert_value, wrong_parameter
 from torch.utils.data import (
     BatchSampler,

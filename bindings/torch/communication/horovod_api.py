@@ -8,15 +8,15 @@ from collections.abc import Collection, Mapping
 
 import torch
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
-from kvstore.bindings.torch.equalize import equalize
-from kvstore.bindings.torch.parameters import (
+from kvstore.bindings.torch.communication.differing_tensors import equalize
+from kvstore.bindings.torch.communication.store import Store, broadcast_tensors, open_store
+from kvstore.bindings.torch.model.parameters import (
     Source,
     as_stored,
     check_materialized,
     named_tensors,
     refused,
 )
-from kvstore.bindings.torch.store import Store, broadcast_tensors, open_store
 from kvstore.errors import ArrayError, KeyNotInitializedError
 from kvstore.shared_types import BROADCAST
 from kvstore.store import KVStore

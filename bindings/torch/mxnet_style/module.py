@@ -13,9 +13,9 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import torch
-from kvstore.bindings.torch.parameters import refused
-from kvstore.bindings.torch.store import Compression, Store
-from kvstore.bindings.torch.trainer import Optimizer, Trainer
+from kvstore.bindings.torch.communication.store import Compression, Store
+from kvstore.bindings.torch.model.parameters import refused
+from kvstore.bindings.torch.mxnet_style.trainer import Optimizer, Trainer
 from kvstore.store import KVStore
 from torch import Tensor, nn
 

@@ -8,10 +8,10 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
-from kvstore.bindings.torch.broadcast import equalize_workers
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits import Edits, FrozenEdits, StepHooks
-from kvstore.bindings.torch.parameters import Parameters
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.store import KVStore
 from torch import Tensor, nn

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 import torch
-from kvstore.bindings.torch.parameters import as_stored, has_elements, is_sharded
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import MismatchError, PeerLostError
 from kvstore.group.group import Gathered, Group
 from kvstore.shared_types import Role

@@ -13,10 +13,10 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakMethod
 
 import torch
-from kvstore.bindings.torch.parameters import Parameters, refused
+from kvstore.bindings.torch.communication.store import BindingKeys
+from kvstore.bindings.torch.edits.propagation import WeightSync
+from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
-from kvstore.bindings.torch.store import BindingKeys
-from kvstore.bindings.torch.weight_sync import WeightSync
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, is_aborted
 from kvstore.piggyback import Piggyback
 from kvstore.runtime.handle import Handle, without_frames

@@ -17,9 +17,9 @@ from weakref import WeakKeyDictionary
 import torch
 from kvstore import create, joined, store_name
 from kvstore.bindings.mxnet_like import KVStore as MXNetStore
+from kvstore.bindings.torch.communication.staging import through_host
 from kvstore.bindings.torch.hierarchy.reductions import TensorHierarchy
-from kvstore.bindings.torch.parameters import as_stored, has_elements, refused
-from kvstore.bindings.torch.staging import through_host
+from kvstore.bindings.torch.model.parameters import as_stored, has_elements, refused
 from kvstore.compression.registry import codec_class, codec_fields, params_to_strings, parse_params
 from kvstore.distributed.hierarchy.sum_within_machine import find_peers
 from kvstore.distributed.store import DistStore

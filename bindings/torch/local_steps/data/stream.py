@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, cast
 
+from kvstore.bindings.torch.local_steps.data.samples import Samples
+from kvstore.bindings.torch.local_steps.data.stream_checks import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
-from kvstore.bindings.torch.local_steps.samples import Samples
-from kvstore.bindings.torch.local_steps.stream_checks import check_stream, files_mixed
 from kvstore.errors import ConfigError
 from kvstore.local_steps.sampling.ledger import SHARDS
 from kvstore.local_steps.sampling.order import shuffled

@@ -22,10 +22,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
+from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device
 from kvstore.bindings.torch.edits import checksum
-from kvstore.bindings.torch.equalize import equalize
-from kvstore.bindings.torch.parameters import has_elements, refused
+from kvstore.bindings.torch.model.parameters import has_elements, refused
 from kvstore.errors import MismatchError, OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group
 from kvstore.launchers.process_group import group_timeout, node_name

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping
 
-from kvstore.bindings.torch.broadcast import equalize_workers
+from kvstore.bindings.torch.communication.horovod_api import equalize_workers
+from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits import Edits, FrozenEdits, norms
-from kvstore.bindings.torch.parameters import Parameters
-from kvstore.bindings.torch.store import BindingKeys
-from kvstore.bindings.torch.weight_sync import EDITED, WINDOW, without_buffers
+from kvstore.bindings.torch.edits.propagation import EDITED, WINDOW, without_buffers
+from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.piggyback import Piggyback
 from torch import Tensor
 

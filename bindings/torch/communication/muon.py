@@ -9,7 +9,7 @@ import logging
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.store import Compression
+from kvstore.bindings.torch.communication.store import Compression
 from kvstore.compression.registry import codec_fields
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 

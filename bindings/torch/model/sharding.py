@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.launched import worker_name
+from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.errors import ConfigError, NotSupportedError
 from torch import nn
 

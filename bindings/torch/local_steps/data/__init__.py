@@ -1,0 +1,9 @@
+"""Shares a loader's data among the processes of a job. `kvstore.local_steps.sampling` decides who gets what.
+
+| file | job |
+|---|---|
+| `shared_loader` | the result of `share_data`, which also says when the job ends |
+| `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
+| `batches` | lists the batches of a sampler that does more than shuffle |
+| `stream`, `stream_checks` | read the shards of a stream; refuse one whose shards do not partition it |
+"""

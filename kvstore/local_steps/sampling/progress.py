@@ -1,0 +1,33 @@
+"""`Plan`: a job's progress at each step. The ledger carries it, and `plan.py` makes it. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Progress, counted in samples, rises linearly from `start_samples` at step `start` to `end_samples` at `end`.
+
+    Attributes:
+        initial_steps: the number of steps that the workers who began the job would have needed.
+        throughput: the samples that the job trains on in the planner's `period`.
+        earlier: the plan for the steps before `start`. With a `delay`, a worker that joins needs it.
+    """
+
+    start: int
+    start_samples: int
+    end: int
+    end_samples: int
+    initial_steps: int
+    throughput: int
+    earlier: Plan | None = None
+
+    def samples_at(self, step: int) -> float:
+        if step >= self.end:
+            return self.end_samples
+        if step < self.start:
+            if self.earlier is None:
+                return self.start_samples
+            return self.earlier.samples_at(step)
+        fraction = (step - self.start) / (self.end - self.start)
+        return self.start_samples + fraction * (self.end_samples - self.start_samples)
