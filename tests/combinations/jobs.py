@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.command.remote import GRADKV, TOKEN, Commands, ssh
+from tests.launched import GRADKV, TOKEN, Commands
+from tests.server.command.remote import ssh
 
 SCRIPT = Path(__file__).with_name("machine.py")
 VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}

@@ -6,8 +6,7 @@ from unittest import mock
 import pytest
 
 from scripts.tools.fake_cuda import counters
-from tests.bindings.frameworks.ranks import run_ranks
-from tests.scripts.test_examples import run_program
+from tests.launched import run_program, run_ranks
 
 
 def need_gpus(count):

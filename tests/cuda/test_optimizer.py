@@ -6,10 +6,9 @@ from unittest import mock
 
 import pytest
 
-from tests.bindings.frameworks.ranks import free_port
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.cuda.machines import under_torchrun, visible_devices
-from tests.scripts.test_examples import run_program
+from tests.launched import free_port, run_program
 
 pytestmark = pytest.mark.gpu
 JOB = Path(__file__).with_name("optimizer_job.py")

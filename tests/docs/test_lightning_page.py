@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import python_blocks
-from tests.scripts.test_examples import ROOT, run, run_program
+from tests.launched import ROOT, run, run_program
 
 pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone")
 

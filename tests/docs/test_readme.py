@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.server.measure.plan import RULE
 from tests.docs.markdown import python_blocks
-from tests.scripts.test_examples import run_program
+from tests.launched import run_program
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 PROGRAM = re.compile(r"# (?:train\.py +)?(.+ train\.py)\n((?s:.*))")

@@ -4,7 +4,8 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from tests.docs.markdown import python_blocks
-from tests.scripts.test_examples import BOOK, ROOT, need_hugging_face, run_program, write_language_model
+from tests.launched import ROOT, run_program
+from tests.scripts.test_examples import BOOK, need_hugging_face, write_language_model
 
 
 def test_the_trainers_script_trains_and_saves(tmp_path, preloaded):

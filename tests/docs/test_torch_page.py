@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import python_blocks
-from tests.scripts.test_examples import ROOT, run_program
+from tests.launched import ROOT, run_program
 
 PAGES = (
     "begin/start", "how_to/ddp_hook", "how_to/local_steps", "how_to/torch", "how_to/fsdp2", "how_to/sparse",

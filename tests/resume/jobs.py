@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 
 from kvstore.launchers.resume import find_starting_point
-from tests.bindings.frameworks.ranks import run_ranks
 from tests.kvstore.conftest import Job
+from tests.launched import run_ranks
 from tests.resume import trainings
 from tests.resume.trainings import SAVE, SYNC_EVERY, Case, Run
 

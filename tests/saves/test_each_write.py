@@ -10,7 +10,7 @@ from tests.saves.faults import FAULTS, Disk, check_each_write
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from tests.bindings.frameworks.ranks import run_ranks
+from tests.launched import run_ranks
 from tests.saves import ways
 
 __all__ = ["make_job"]

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from scripts.bench.network import FIRST, Link, Network, execute, inside, made, traffic
+from tests.launched import GRADKV, TOKEN, Commands
 from tests.scripts.test_network import needs_root
-from tests.server.command.remote import GRADKV, TOKEN, Commands
 
 PORT = 9091
 LINK = Link(up=20, down=100, rtt=0.04, loss=0.005, congestion="cubic")

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import shlex
-import signal
 import subprocess
-import sys
 from importlib.util import find_spec
 from pathlib import Path
 from pydoc_data.topics import topics
-from typing import Any
 
 import click
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.launched import ROOT, run, run_program
+
 EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
 SMALL = {
     "lstm.py": ["--epochs", "2", "--warm", "1", "--steps", "4"],
@@ -31,39 +27,6 @@ SMALL = {
 FINETUNE = ROOT / "scripts" / "examples" / "finetune.py"
 PRETRAINED = "EleutherAI/pythia-14m"
 BOOK = "\n".join(topics.values())[:60_000]
-
-
-def run(*command: str, timeout: float = 300, kernels: str = "numpy", folder: Path = ROOT) -> str:
-    """The output of a script that starts a job in `folder`; it has to end well, within `timeout` seconds.
-
-    `kernels`: others than NumPy's take each process two seconds of processor time to load.
-    """
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
-    process = subprocess.Popen(
-        [sys.executable, *command], cwd=folder, text=True,
-        env={**environment, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": kernels, "KVSTORE_JOIN_TIMEOUT": "200"},
-        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
-    )  # fmt: skip
-    try:
-        output, _ = process.communicate(timeout=timeout)
-    finally:
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGTERM)  # the launcher then ends the rest of its job
-            process.wait()
-    assert process.returncode == 0, output
-    return output
-
-
-def run_program(line: str, program: Path, python: list[str], *given: str, **options: Any) -> str:
-    """The output of a program that a page calls train.py, started as `line` there says; options are those of `run`."""
-    name, *arguments, last = shlex.split(line)
-    assert last == "train.py"
-    if name == "torchrun":
-        launch = [*python[1:], "-m", "torch.distributed.run", "--standalone", *arguments, "--no-python"]
-    else:
-        assert name in ("gradkv", "kvstore-server") and arguments.pop() == "python"
-        launch = ["-m", "kvstore.server", *arguments]
-    return run(*launch, *python, str(program), *given, **options)
 
 
 def write_language_model(folder: Path) -> None:

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.scripts.test_examples import run
+from tests.launched import run
 from tests.scripts.test_network import needs_root
 
 pytest.importorskip("torch")

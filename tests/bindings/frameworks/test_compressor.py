@@ -59,7 +59,7 @@ def run_on_each_rank():
 
 
 def test_each_wrapper_gets_one_hook_whose_state_resumes(preloaded, tmp_path):
-    from tests.bindings.frameworks.ranks import run_ranks
+    from tests.launched import run_ranks
 
     run_ranks([*preloaded, __file__, tmp_path], tmp_path)
 

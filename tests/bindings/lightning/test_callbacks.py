@@ -5,9 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
-from tests.scripts.test_examples import run
+from tests.launched import run, run_ranks
 
 pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone")
 COMPRESSION, LOCAL_STEPS, ONE_PROCESS = (

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.command.remote import GRADKV, TOKEN, Commands, reserved_port
+from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 
 pytestmark = [
     pytest.mark.processes,

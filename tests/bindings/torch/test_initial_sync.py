@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
+from tests.launched import run_ranks
 
 JOB = Path(__file__).with_name("initial_sync_job.py")
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.test_examples import run
+from tests.launched import run
 
 
 @pytest.mark.quick

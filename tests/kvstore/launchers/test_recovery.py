@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from kvstore.launchers.ray import Services
-from tests.bindings.frameworks.ranks import free_port
+from tests.launched import free_port
 
 WORKER = """
 import json, os, pathlib, time, urllib.request

@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 
-from tests.bindings.frameworks.ranks import free_port
+from tests.launched import free_port
 
 pytest.importorskip("torch", reason="PyTorch is not installed")
 

@@ -1,83 +1,21 @@
-"""Jobs of `launch` and `join` for tests, and the things between them: a relay that can fail, and OpenSSH."""
+"""What stands between `launch` and `join` in tests: a relay that can fail, and OpenSSH."""
 
 from __future__ import annotations
 
 import getpass
 import os
-import re
 import selectors
 import shutil
 import socket
 import struct
 import subprocess
-import sys
 import threading
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-GRADKV = [sys.executable, "-m", "kvstore.server"]
-PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-TOKEN = r"gradkv\d+_\S+"
-
-
-class Command:
-    """A running program, and what it has printed so far."""
-
-    def __init__(self, process):
-        self.process, self.printed = process, ""
-
-    def expect(self, pattern):
-        """Read up to the next line that matches; return the match."""
-        while line := self.process.stdout.readline():
-            self.printed += line
-            if found := re.search(pattern, line):
-                return found
-        raise AssertionError(f"{pattern!r} is not in:\n{self.printed}")
-
-    def press_enter(self):
-        self.process.stdin.write("\n")
-        self.process.stdin.flush()
-
-    def finish(self, code=0):
-        self.printed += self.process.stdout.read()
-        assert self.process.wait() == code, self.printed
-        return self.printed
-
-
-class Commands(ExitStack):
-    """Starts programs, and kills those that are left at the end, or after `LIMIT` seconds."""
-
-    LIMIT = 110
-
-    def start(self, *words, **variables):
-        process = self.enter_context(subprocess.Popen(words, env={**os.environ, **variables}, **PIPES))
-        timer = threading.Timer(self.LIMIT, process.kill)
-        timer.start()
-        self.callback(timer.cancel)
-        self.callback(process.kill)
-        return Command(process)
-
-    def launch(self, options, program, **variables):
-        """Return the launcher of a job with two workers, one of them remote, and its token."""
-        start = [*GRADKV, "launch", "-n", "2", "--remote-workers", "1", "--dashboard", "off", *options.split()]
-        launcher = self.start(*start, "--", sys.executable, "-uc", program, KVSTORE_KERNELS="numpy", **variables)
-        return launcher, launcher.expect(TOKEN)[0]
-
-    def join(self, options, token, program, **variables):
-        """TCP in place of shared memory stands for another machine."""
-        start = [*GRADKV, "join", *options.split(), token, "--", sys.executable, "-uc", program]
-        return self.start(*start, KVSTORE_KERNELS="numpy", KVSTORE_TRANSPORT="tcp", **variables)
-
-
-@contextmanager
-def reserved_port():
-    """Yield a loopback port that refuses connections until a program listens on it, and that no other test gets."""
-    with socket.socket() as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        yield holder.getsockname()[1]
+from tests.launched import reserved_port
 
 
 class Relay:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from kvstore.server.cli import cli
 from kvstore.shared_types import MUST_RESTART
-from tests.server.command.remote import GRADKV, TOKEN, Commands
+from tests.launched import GRADKV, TOKEN, Commands
 
 # Every step adds 1, so the weights count the steps whoever takes them. It trains until the file `done` exists.
 PROGRAM = """

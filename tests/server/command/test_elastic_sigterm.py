@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.checkpoint.periodic import latest_whole
-from tests.server.command.remote import Commands
+from tests.launched import Commands
 from tests.server.command.test_elastic import launch
 
 # It waits in the middle of the third round, and after the file `goes on` exists, in the middle of the fifth.

@@ -20,7 +20,8 @@ from kvstore.server.launch.output import Process
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.token import read_token, write_token
 from kvstore.shared_types import Role
-from tests.server.command.remote import GRADKV, Commands, Relay, reserved_port, ssh
+from tests.launched import GRADKV, Commands, reserved_port
+from tests.server.command.remote import Relay, ssh
 
 pytestmark = pytest.mark.processes
 

@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from scripts.bench.network import FIRST, Network, execute, hosts, inside, made
+from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 from tests.scripts.test_network import needs_root
-from tests.server.command.remote import GRADKV, TOKEN, Commands, reserved_port
 
 pytestmark = pytest.mark.processes
 

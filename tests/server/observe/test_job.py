@@ -9,7 +9,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from tests.scripts.test_examples import run
+from tests.launched import run
 
 PROGRAM = """
 import sys, urllib.request

@@ -7,9 +7,9 @@ import pytest
 pytest.importorskip("peft", reason="pip install '.[huggingface]' in a clone")
 
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
-from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.bindings.torch.local_steps.test_sharded import launch, results
+from tests.launched import run_ranks
 
 JOB = Path(__file__).with_name("fsdp_job.py")
 LAUNCHED_JOB = Path(__file__).with_name("fsdp_launched_job.py")

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.bindings.frameworks.ranks import free_port, run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.docs.markdown import python_blocks
-from tests.scripts.test_examples import ROOT, run, run_program
+from tests.launched import ROOT, free_port, run, run_program, run_ranks
 
 pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="pip install '.[huggingface]' in a clone")
 

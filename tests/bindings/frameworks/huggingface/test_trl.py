@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.bindings.frameworks.ranks import run_ranks
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
+from tests.launched import run_ranks
 
 pytestmark = pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")
 

@@ -8,7 +8,7 @@ import os
 import sys
 from pathlib import Path
 
-from tests.server.command.remote import GRADKV, TOKEN, Commands
+from tests.launched import GRADKV, TOKEN, Commands
 
 VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cuda.machines import under_torchrun
-from tests.scripts.test_examples import run_program
+from tests.launched import run_program
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 

@@ -13,7 +13,7 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.runtime.termination import Stop
 from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, assert_counted_once, name
 from tests.kvstore.conftest import wait_for_snapshot
-from tests.server.command.remote import GRADKV, Commands
+from tests.launched import GRADKV, Commands
 
 NEVER = 1000
 SCRIPT = str(Path(__file__).with_name("stopped.py"))

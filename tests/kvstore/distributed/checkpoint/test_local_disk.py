@@ -18,7 +18,7 @@ from kvstore.config import Config, read_config
 from kvstore.distributed.checkpoint.own_files import OwnFiles
 from kvstore.distributed.store import DistStore
 from tests.kvstore.conftest import Job, wait_for_snapshot
-from tests.server.command.remote import Commands
+from tests.launched import Commands
 
 NAME = "kept state 0"
 

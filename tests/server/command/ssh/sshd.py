@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from scripts.bench.network import Network, execute, hosts, inside, made
-from tests.server.command.remote import GRADKV, Commands
+from tests.launched import GRADKV, Commands
 
 SSH_PORT = 2222
 DIRECT_PORT = 9091

@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.server.command.remote import GRADKV, Commands, reserved_port
+from tests.launched import GRADKV, Commands, reserved_port
 from tests.server.command.ssh.test_jobs import TRAINS
 
 pytestmark = pytest.mark.processes

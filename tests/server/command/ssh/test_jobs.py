@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from scripts.bench.network import FIRST, execute, inside
+from tests.launched import GRADKV, TOKEN, Commands
 from tests.scripts.test_network import needs_root
-from tests.server.command.remote import GRADKV, TOKEN, Commands
 from tests.server.command.ssh.sshd import DIRECT_PORT, machines_with_sshd
 from tests.server.command.test_elastic import PROGRAM as ELASTIC
 

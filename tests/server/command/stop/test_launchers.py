@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from kvstore.launchers.ray import Services
-from tests.server.command.remote import GRADKV, TOKEN, Commands, reserved_port
+from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 from tests.server.command.stop.jobs import (
     PRELUDE,
     WITH_HANDLER,
