@@ -1,4 +1,4 @@
-"""Seeds the tests, and marks as quick those that `scripts/test` runs without `--all`."""
+"""Seeds and orders the tests, and gives them the same surroundings however pytest was started."""
 
 from __future__ import annotations
 
@@ -8,15 +8,14 @@ import os
 import random
 import re
 import secrets
+import signal
 import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
-from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from types import CodeType, FunctionType
 from typing import Any
 
 import numpy as np
@@ -25,17 +24,16 @@ import pytest
 from scripts.tools.fake_cuda import counters
 from tests.preloaded import SEED, python
 
-REAL = frozenset(("subprocess", "multiprocessing", "zmq", "ZmqTransport", "launch", "torch"))
-"""Modules, classes and functions that only a test with processes, sockets or PyTorch uses."""
-NEEDS_PACKAGE = re.compile(r"^(\w+ = )?pytest\.importorskip\(", re.MULTILINE)
-"""In files of tests that cannot even be read without a large package, such as PyTorch."""
-SLOW = frozenset(("slow", "gpu", "processes"))
+QUICK = "not slow and not gpu"
+"""What `scripts/test` selects by default."""
+NOT_QUICK = re.compile(r"^pytestmark = (.|\n )*pytest\.mark\.(slow|gpu)", re.MULTILINE)
+"""Matches a file that has no quick test."""
 PRELOADED = "GRADKV_TEST_PRELOADED"
 """Has the command of the fixture `preloaded`, as JSON."""
 GC_THRESHOLD = 50_000
 """New objects between two garbage collections. With Python's default, imports and simulations collect all the time."""
 MANY_SEEDS = 2
-"""Of a test that is repeated for many values of `seed`, so many are quick."""
+"""Of a test that is repeated for many values of `seed`, so many are quick, and the others slow."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -69,6 +67,15 @@ def choose_seed(given: str) -> int:
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     if seed := int(os.environ[SEED]):
         terminalreporter.write_line(f"KVSTORE_TEST_SEED={seed} repeats this run")
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _stop_ignoring_signals() -> None:
+    """A script's background job ignores SIGINT, and `nohup` SIGHUP. Tests send both, also to their processes."""
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # a handler is not inherited
 
 
 @pytest.fixture(autouse=True)
@@ -109,10 +116,12 @@ def preloaded() -> list[str]:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare the quick tests the import of large packages, and the tests for GPUs that of all other tests."""
+    if not collection_path.match("test_*.py"):
+        return None
     marks = config.option.markexpr
-    if marks == "quick" and _needs_package(collection_path):
+    if marks == QUICK and NOT_QUICK.search(collection_path.read_text()):
         return True
-    if marks.startswith("gpu") and collection_path.match("test_*.py") and not _may_need_gpu(collection_path):
+    if marks.startswith("gpu") and not _may_need_gpu(collection_path):
         return True
     return None
 
@@ -133,56 +142,16 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-@cache
-def _needs_package(path: Path) -> bool:
-    return path.suffix == ".py" and NEEDS_PACKAGE.search(path.read_text()) is not None
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Also mark as `quick` what has no mark of `SLOW` and reaches no name of `REAL`, itself or through a fixture."""
-    known: dict[int, bool] = {}
+    _mark_further_seeds_as_slow(items)
+    gc.freeze()  # thousands of collected tests would be searched for garbage again and again
+
+
+def _mark_further_seeds_as_slow(items: list[pytest.Item]) -> None:
     seeds: defaultdict[str, set[Any]] = defaultdict(set)
     for item in items:
-        if not isinstance(item, pytest.Function) or SLOW & {mark.name for mark in item.iter_markers()}:
-            continue
-        if _needs_package(item.path):  # a quick run does not collect this file
-            continue
         if hasattr(item, "callspec") and "seed" in item.callspec.params:
             seen = seeds[item.nodeid.partition("[")[0]]
             seen.add(item.callspec.params["seed"])
             if len(seen) > MANY_SEEDS:
-                continue
-        fixtures = item._fixtureinfo.name2fixturedefs.values()
-        called = [item.function, *(fixture.func for found in fixtures for fixture in found)]
-        if not any(_is_real(function, known) for function in called):
-            item.add_marker(pytest.mark.quick)
-    # What takes long comes first, so that at the end no process waits for another's last test. A file's tests stay
-    # together, because they may share a job.
-    slow = {item.path for item in items if "slow" in item.keywords}
-    real = {item.path for item in items if "quick" not in item.keywords}
-    items.sort(key=lambda item: (item.path not in slow, item.path not in real))
-    gc.freeze()  # thousands of collected tests would be searched for garbage again and again
-
-
-def _is_real(called: Any, known: dict[int, bool]) -> bool:
-    """Does a function or class of the tests, or one that it names, use a name of `REAL`?"""
-    if isinstance(called, type):
-        return any(_is_real(member, known) for member in vars(called).values())
-    called = getattr(called, "__wrapped__", called)
-    if not isinstance(called, FunctionType) or not called.__module__.startswith("tests"):
-        return False
-    if id(called) not in known:
-        known[id(called)] = False  # until its text is read: functions may name each other
-        found = set(_names(called.__code__))
-        names = found & called.__globals__.keys()
-        used = (called.__globals__[name] for name in names)
-        needs_package = "importorskip" in found
-        known[id(called)] = needs_package or bool(names & REAL) or any(_is_real(other, known) for other in used)
-    return known[id(called)]
-
-
-def _names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names(constant)
+                item.add_marker(pytest.mark.slow)

@@ -185,6 +185,7 @@ def test_no_init_file_where_one_would_shadow_or_split_a_package() -> None:
     assert [path for path in inits if path.exists()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("component", COMPONENTS)
 def test_component_is_linked_below_kvstore(component: str) -> None:
     link = ROOT / "kvstore" / component
@@ -196,10 +197,12 @@ def test_component_is_linked_below_kvstore(component: str) -> None:
         assert listed.startswith("120000 "), "the link is not committed as a link"
 
 
+@pytest.mark.slow
 def test_standard_library_imports_from_the_root() -> None:
     run_python("import gzip, bz2, lzma, ctypes, zipfile, shutil, tarfile")
 
 
+@pytest.mark.slow
 def test_our_folder_does_not_shadow_the_standard_compression_package() -> None:
     code = "import sys, importlib.util as u; s = u.find_spec('compression'); print(s.origin if s else None)"
     origin = run_python(code).strip()
@@ -334,6 +337,7 @@ def test_each_search_has_its_known_callers() -> None:
         assert {module.path for module in product() if name in {found.target for found in imports(module)}} == callers
 
 
+@pytest.mark.slow
 def test_import_kvstore_loads_nothing_heavy() -> None:
     loaded = json.loads(run_python("import kvstore, sys, json; print(json.dumps(sorted(sys.modules)))"))
     assert "kvstore" in loaded

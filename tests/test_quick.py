@@ -1,25 +1,26 @@
-"""What `scripts/test` runs without `--all`: see tests/conftest.py."""
+"""What `scripts/test` runs without `--all`: the tests that are marked neither `slow` nor `gpu`."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
+import re
+from pathlib import Path
 
 import pytest
+
+from tests.conftest import NOT_QUICK
 
 JOBS = {"make_job", "run_job", "by_hand", "end_of"}
 
 
 def test_tests_with_jobs_are_not_quick(request: pytest.FixtureRequest) -> None:
-    quick = [item for item in request.session.items if item.get_closest_marker("quick")]
-    assert request.node in quick
-    assert [item.nodeid for item in quick if JOBS & set(getattr(item, "fixturenames", ()))] == []
+    for item in request.session.items:
+        if JOBS & set(item.fixturenames):
+            assert item.get_closest_marker("slow") or item.get_closest_marker("gpu"), item.nodeid
 
 
-def start_python() -> int:
-    return subprocess.run([sys.executable, "-c", ""], check=True).returncode
-
-
-def test_a_process_that_a_function_starts_is_found(request: pytest.FixtureRequest) -> None:
-    assert start_python() == 0
-    assert request.node.get_closest_marker("quick") is None
+def test_files_that_need_an_optional_package_are_not_quick() -> None:
+    """CI would never run them, since it installs the frameworks after the quick tests."""
+    for path in Path(__file__).parent.rglob("test_*.py"):
+        text = path.read_text()
+        if re.search(r"^(\w+ = )?pytest\.importorskip\(", text, re.MULTILINE):
+            assert NOT_QUICK.search(text), path

@@ -13,6 +13,8 @@ from tests.docs.test_pages import programs, run_job
 
 __all__ = ["run_job"]
 
+pytestmark = pytest.mark.slow
+
 MODULE = "kvstore.bindings.jax"
 
 

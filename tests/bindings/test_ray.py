@@ -87,7 +87,6 @@ def check(folder: Path, nodes: list[str]) -> None:
     assert sorted(node for *_, node in found) == sorted(nodes)
 
 
-@pytest.mark.slow
 def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     import ray
 
@@ -105,7 +104,6 @@ def test_tasks_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     cluster.remove_node(node)
 
 
-@pytest.mark.slow
 def test_a_trainer_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     from ray.train import FailureConfig, RunConfig, ScalingConfig
     from ray.train.v2.api.data_parallel_trainer import DataParallelTrainer

@@ -73,6 +73,7 @@ def test_an_updater_that_fails():
         step(watch)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "compression"), [("dist_sync", None), ("dist_sync", TWO_BITS), ("dist_async", None)])
 def test_distributed_stores_and_their_servers(make_job, name, compression):
     job = make_job(2, 2, name, chunk_elements=512)
@@ -86,6 +87,7 @@ def test_distributed_stores_and_their_servers(make_job, name, compression):
         job.parallel(lambda store: store.barrier())
 
 
+@pytest.mark.slow
 def test_calls_that_are_abandoned_or_time_out(make_job):
     job = make_job(2, 1, timeout=1.0)
     job.parallel(lambda store: store.init("w", ones()))
@@ -103,6 +105,7 @@ def test_calls_that_are_abandoned_or_time_out(make_job):
     assert kept.done()
 
 
+@pytest.mark.slow
 def test_gossip():
     job = GossipJob(2, {"c": 1}, {})
 
@@ -119,6 +122,7 @@ def test_gossip():
         job.parallel(lambda store: train(store, watch))
 
 
+@pytest.mark.slow
 def test_local_steps_also_after_an_aborted_round(make_job):
     job = make_job(2, 1)
     made = job.parallel(lambda store: kvstore.LocalSteps(store, {"w": ones()}, 2, compression_params=TWO_BITS, delay=1))
@@ -143,6 +147,7 @@ def test_the_flat_and_mxnet_bindings():
     flat.free(handle)
 
 
+@pytest.mark.slow
 def test_jax(make_job):
     jax = pytest.importorskip("jax")
     from kvstore.bindings.jax import average
@@ -188,6 +193,7 @@ def torch_step(torch, kind, store):
     return net, train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["DistributedOptimizer", "Trainer", "Module", "LocalSteps"])
 def test_torch_bindings_also_after_a_skipped_step(make_job, kind):
     torch = pytest.importorskip("torch")
@@ -207,6 +213,7 @@ def test_torch_bindings_also_after_a_skipped_step(make_job, kind):
         job.parallel(lambda store: train(store, watch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["comm_hook", "codec_hook"])
 def test_ddp_hooks(make_job, name):
     torch = pytest.importorskip("torch")

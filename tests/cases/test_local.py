@@ -140,6 +140,7 @@ def test_pulling_into_a_view_leaves_the_rest_alone(kv: LocalStore) -> None:
         assert np.count_nonzero(memory == -7) == memory.size - out.size
 
 
+@pytest.mark.slow
 def test_torch_channels_last(kv: LocalStore) -> None:
     torch = pytest.importorskip("torch")
     image = torch.arange(96.0).reshape(2, 3, 4, 4) / 32
@@ -332,6 +333,7 @@ def test_three_steps_saved_and_one_more_are_four(tmp_path: Path, optimizer: str)
 # --- R49: roles start at import; attributes -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["", "worker", "server", "scheduler", "nonsense"])
 def test_import_never_blocks_and_starts_nothing(role: str) -> None:
     code = "import kvstore, kvstore.local.store, threading; print(threading.active_count())"
@@ -356,6 +358,7 @@ def test_rank_size_and_type_of_a_local_store(kind: str) -> None:
 # --- R58: jax arrays ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["float32", "bfloat16"])
 def test_jax_arrays_are_usable_after_two_pushes(name: str) -> None:
     jax = pytest.importorskip("jax")

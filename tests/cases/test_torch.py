@@ -9,7 +9,7 @@ import pytest
 import kvstore
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 
 
 def new_net(seed: int, *sizes: int) -> Any:

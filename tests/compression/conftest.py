@@ -25,7 +25,7 @@ from tests.preloaded import SEED
 SHIM = Path(__file__).resolve().parent / "kernels" / "cuda"
 TWINS = [
     "numba",
-    pytest.param("cuda_on_host", marks=pytest.mark.processes),  # starts a compiler
+    pytest.param("cuda_on_host", marks=pytest.mark.slow),  # starts a compiler
     pytest.param("cupy", marks=[pytest.mark.gpu, pytest.mark.cupy]),
 ]
 

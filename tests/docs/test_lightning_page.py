@@ -10,7 +10,10 @@ import pytest
 from tests.docs.markdown import python_blocks
 from tests.launched import ROOT, run, run_program
 
-pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone"),
+]
 
 PROGRAM, LOCAL_STEPS = python_blocks((ROOT / "docs/how_to/lightning.md").read_text())
 HEAD = "import os; os.environ['KVSTORE_TRANSPORT'] = 'tcp'  # whose bytes the kernel counts\n"

@@ -50,11 +50,13 @@ def run_job(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     return lambda code: make_job(workers=2).parallel(lambda kv: work(code, kv))
 
 
+@pytest.mark.slow
 def test_row_sparse_keys_are_updated_lazily(run_job):
     (code,) = programs("reference/sparse.md")
     assert run_job(code) == [[code.rstrip().rpartition("# ")[2]]] * 2
 
 
+@pytest.mark.slow
 def test_the_store_applies_compressed_gradients(run_job: Any) -> None:
     (code,) = programs("how_to/store.md")
     assert run_job(code) == [["0.90"]] * 2
@@ -67,6 +69,7 @@ def test_the_residual_is_what_its_picture_shows() -> None:
     assert drawn == [("0", "0.3"), ("0.5", "0.1"), ("0", "0.4"), ("0.5", "0.2")]
 
 
+@pytest.mark.slow
 def test_a_codec_of_ones_own(run_job: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server imports it from the folder in which it was started."""
     codec, program = programs("how_to/write_a_codec.md")

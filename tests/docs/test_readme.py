@@ -17,6 +17,7 @@ PROGRAM = re.compile(r"# (?:train\.py +)?(.+ train\.py)\n((?s:.*))")
 PROGRAMS = [found.groups() for found in map(PROGRAM.match, python_blocks(README.read_text())) if found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "text"), PROGRAMS, ids=[command for command, _ in PROGRAMS])
 def test_program(command: str, text: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     python = request.getfixturevalue("preloaded") if "import torch" in text else [sys.executable]

@@ -1,11 +1,14 @@
 """The script of the guide to spot machines runs in an elastic job, and leaves a trained model."""
 
 import numpy as np
+import pytest
 from safetensors.numpy import load_file
 
 from tests.docs.markdown import python_blocks
 from tests.launched import ROOT, run_program
 from tests.scripts.test_examples import BOOK, need_hugging_face, write_language_model
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_trainers_script_trains_and_saves(tmp_path, preloaded):

@@ -18,6 +18,7 @@ TEXT = "\n".join((ROOT / "docs" / f"{page}.md").read_text() for page in PAGES)
 PROGRAMS = [block for block in python_blocks(TEXT) if block.startswith("# ") and "import torch" in block]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(10))
 def test_program(number: int, tmp_path: Path, preloaded: list[str]) -> None:
     first, code = PROGRAMS[number].strip().split("\n", 1)

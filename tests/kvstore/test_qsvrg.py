@@ -64,6 +64,7 @@ def test_a_store_with_an_optimizer_is_refused() -> None:
             single(kv)
 
 
+@pytest.mark.slow
 def test_workers_with_different_settings_are_refused(make_job):
     for error in make_job(2).errors(lambda kv: single(kv, lr=0.25 * (1 + kv.rank))):
         assert isinstance(error, MismatchError)

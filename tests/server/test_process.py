@@ -45,6 +45,7 @@ def faults(mode: str, **environment: str) -> int:
     return int(done.stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not GLIBC, reason="these settings are glibc's")
 def test_memory_of_large_messages_is_used_again() -> None:
     assert faults("tuned") < 1000

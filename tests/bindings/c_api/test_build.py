@@ -9,11 +9,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 from cffi import FFI
 
 from kvstore.bindings.c_api.build import HEADER, declarations, functions
 from kvstore.bindings.c_api.calls import CALLS
 from kvstore.bindings.c_api.ndarray import CODES
+
+pytestmark = pytest.mark.slow
 
 
 def test_every_function_of_the_header_is_there_and_no_other() -> None:

@@ -11,6 +11,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch.communication import differing_tensors as module  # noqa: E402
 from kvstore.bindings.torch.communication.differing_tensors import equalize  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def tensors_of(rank):
     return {

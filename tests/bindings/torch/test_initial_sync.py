@@ -9,6 +9,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.launched import run_ranks
 
+pytestmark = pytest.mark.slow
+
 JOB = Path(__file__).with_name("initial_sync_job.py")
 
 

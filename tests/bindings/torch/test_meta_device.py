@@ -8,6 +8,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer, broadcast_parameters  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 BINDINGS = {
     "LocalSteps": lambda net, store: LocalSteps(net, kvstore=store, optimizer=()),
     "DistributedOptimizer": lambda net, store: DistributedOptimizer(torch.optim.SGD(net.parameters()), net, store),

@@ -17,6 +17,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import Module  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 MSE = torch.nn.functional.mse_loss
 
 

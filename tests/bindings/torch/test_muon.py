@@ -8,6 +8,8 @@ if not hasattr(torch.optim, "Muon"):
 
 from kvstore.bindings.torch import DistributedOptimizer, codec_hook  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CASES = [("Muon", "auto", 1), ("AdamW", "auto", 0), ("Muon", "auto,bits=3", 0), ("Muon", "auto,bits=2", 0)]
 
 

@@ -11,6 +11,8 @@ import pytest
 
 from kvstore.compat.names import MODULES
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 WITHOUT_TORCH = "import sys; sys.modules['torch'] = None\n"
 

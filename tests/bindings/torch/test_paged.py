@@ -12,6 +12,8 @@ from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import deserialize_into, serialize  # noqa: E402
 from kvstore.bindings.torch.weight_copies.search import Search  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 NESTED = "__bnb_optimizer_quant_state__"
 
 

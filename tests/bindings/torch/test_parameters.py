@@ -12,6 +12,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch.model.parameters import Parameters, named_tensors  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def parameter(*shape: int, trained: bool = True) -> Any:
     return torch.nn.Parameter(torch.zeros(*shape), requires_grad=trained)

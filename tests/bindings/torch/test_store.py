@@ -16,6 +16,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch.communication import store as torch_store  # noqa: E402
 from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_tensors, open_store, propagating  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 HALF = {"type": "2bit", "threshold": 0.5}
 QUARTER = {"type": "2bit", "threshold": 0.25}
 

@@ -8,7 +8,6 @@ import pytest
 from tests.launched import run
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("way", ["hook", "optimizer", "local_steps"])
 def test_workers_learn_from_each_other_and_end_with_identical_weights(way, preloaded, tmp_path):
     torchrun = [*preloaded[1:], "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "--no-python"]

@@ -22,6 +22,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer, Trainer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def sgd(parameters: Any) -> Any:
     return torch.optim.SGD(parameters, 0.1, momentum=0.9, weight_decay=0.01)

@@ -74,6 +74,7 @@ def edge_shapes(settings: list[dict[str, Any]]) -> list[Any]:
     return wrong
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "servers"), [(1, 1), (2, 3)])
 def test_edge_shapes_through_servers(run_here: Any, workers: int, servers: int) -> None:
     """Every codec that there is; topsum is for one worker alone."""

@@ -7,8 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 CODEC = '''
 from typing import Annotated

@@ -135,6 +135,7 @@ def qsgd_worker() -> Any:
         return [error, int(kv.stats()["total"]["sent_bytes"]), float(pulled[:1000].sum())]
 
 
+@pytest.mark.slow
 def test_workers_round_differently_through_servers(run_here: Any) -> None:
     """Errors of two workers add up as variances (2 x), not as the same error twice (4 x)."""
     gradient = np.random.default_rng(1).standard_normal(100_000).astype(np.float32)

@@ -10,6 +10,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 EPOCHS = 60
 CASES = [("breast_cancer", "exact"), ("digits", "diff"), ("breast_cancer", "diff"), ("digits", "exact")]
 """Data sets and snapshots; in the small size each of them once."""
@@ -109,7 +111,6 @@ def test_converges_linearly(run_here: Any, tmp_path: Path, name: str, snapshot: 
     assert told == []
 
 
-@pytest.mark.slow
 def test_the_snapshot_of_the_paper_plateaus_and_warns(run_here: Any, tmp_path: Path) -> None:
     gap, told = trained(run_here, tmp_path, "digits", "paper", 30)
     assert gap[-5:].mean() > 1e-5 * gap[0]

@@ -7,8 +7,11 @@ import sys
 from typing import Any
 
 import numpy as np
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 
 def balance() -> Any:

@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from typing import Protocol

@@ -11,6 +11,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 NEEDED = 12 << 30
 """Bytes of free memory for the large arrays: two values on the servers, one of them twice on the worker, and room."""
 
@@ -67,7 +69,6 @@ def test_arrays_far_beyond_every_limit_of_a_message(run_job: Any, servers: int) 
         check(result, sizes, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2])
 def test_arrays_past_2_gb_and_31_bits(run_job: Any, servers: int) -> None:
     if psutil.virtual_memory().available < NEEDED:

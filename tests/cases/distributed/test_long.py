@@ -9,6 +9,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 WORKERS, SERVERS, ROUNDS = 16, 4, 1000
 
 
@@ -38,7 +40,6 @@ def train_long(rounds: int) -> Any:
         return found
 
 
-@pytest.mark.slow
 def test_a_long_job_needs_no_more_than_a_short_one(run_job: Any) -> None:
     env = {"KVSTORE_KERNELS": "auto"}  # the default, which users' long jobs have
     options = ["--dashboard", "off"]

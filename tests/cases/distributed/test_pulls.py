@@ -9,6 +9,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
 
     def caught(call: Any, *args: Any, **kwargs: Any) -> list[Any] | None: ...

@@ -10,6 +10,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from typing import Protocol
 

@@ -60,6 +60,7 @@ def mix(rounds: int) -> list[Any]:
     return [kv.stats()["rounds"], float(np.ptp(model["w"])), float(final.min()), float(final.max())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 3])
 def test_any_number_of_peers_average_in_real_processes(run_job: Any, peers: int) -> None:
     for rounds, spread, least, most in run_job(mix, peers, 0, options=GOSSIP, args={"rounds": 30}, env=PATIENT).ok():
@@ -93,6 +94,7 @@ def test_workers_may_join_late() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_joiner_waits_for_a_job_that_is_not_complete(by_hand: Any) -> None:
     """Then one joins while the others train: real processes, started one by one."""
     by_hand.scheduler(2, 0, *GOSSIP)
@@ -155,6 +157,7 @@ def die_in_round_5(when: str) -> list[Any]:
     return [kv.round, bool(np.isfinite(final).all()), float(final.sum())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 def test_killed_in_the_middle_of_an_exchange(run_job: Any, when: str) -> None:
     found = run_job(die_in_round_5, 4, 0, options=GOSSIP, args={"when": when})

@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.skipif(find_spec("sklearn") is None, reason="scikit-learn is not installed")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(find_spec("sklearn") is None, reason="scikit-learn is not installed"),
+]
 SCRIPT = Path(__file__).resolve().parents[3] / "scripts" / "accuracy" / "gossip.py"
 ROUNDS = "3000"
 
@@ -25,7 +28,6 @@ def train(*options: str) -> dict[str, tuple[float, float, float]]:
     return {name: (float(mean.split(" ±")[0]), float(per_worker), float(size)) for name, mean, per_worker, size in rows}
 
 
-@pytest.mark.slow
 def test_mean_model_is_as_good_as_synchronous_sgd_for_an_eightieth_of_the_traffic() -> None:
     exchanges = ("--exchange", "synchronous SGD", "--exchange", "gossip, c = 100")
     found = train("--seeds", "2", "--rounds", ROUNDS, "--dealt", "alike", *exchanges)
@@ -34,7 +36,6 @@ def test_mean_model_is_as_good_as_synchronous_sgd_for_an_eightieth_of_the_traffi
     assert 0 < some_bytes <= all_bytes / 80
 
 
-@pytest.mark.slow
 def test_exchanges_let_workers_learn_classes_that_they_never_see() -> None:
     exchanges = ("--exchange", "gossip, c = 10", "--exchange", "no exchange")
     found = train("--rounds", "300", "--dealt", "two classes each", *exchanges)

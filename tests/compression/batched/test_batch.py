@@ -15,6 +15,8 @@ from kvstore.errors import ArrayError, NotSupportedError  # noqa: E402
 from tests.compression.batched import buckets  # noqa: E402
 from tests.compression.batched.buckets import SETTINGS, Sender, bits, flat, gradients  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 MAIN = ["auto", "eden", "2bit"]
 
 

@@ -12,6 +12,8 @@ from kvstore.compression.kernels.torch.tensors import has_float64  # noqa: E402
 from kvstore.compression.registry import parse_params  # noqa: E402
 from tests.compression.batched.buckets import SETTINGS, Sender, bits, gradients, tensor  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def prepare(sender, arrays, device, round=1):
     pairs = zip(sender.encoders, arrays, strict=True)

@@ -29,6 +29,7 @@ def gradients(n: int, rng: np.random.Generator) -> list[Any]:
     return [x, with_zeros, x * np.float32(1e-41), x * np.float32(1e37), np.zeros(n, np.float32)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("l2", [False, True])
 @pytest.mark.parametrize("s", [1, 7, 127, 32767])
 @pytest.mark.parametrize(("n", "d"), [(1, 1), (9, 7), (65, 64), (1000, 3), (2051, 512), (700, 1024)])

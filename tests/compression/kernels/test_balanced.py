@@ -54,6 +54,7 @@ def test_restore_undoes_balance(n, columns, first, rng):
     np.testing.assert_allclose(out, x, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_backends_agree_bit_for_bit(twin_of, rng):
     kernels = twin_of("balanced")
     for n, columns, first in LAYOUTS + LONG:

@@ -38,6 +38,7 @@ def edges(threshold: float) -> NDArray[np.float32]:
     return np.array([*values, 1e-45, -1e-45, 1.1e-38, -1.1e-38], np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("threshold", "share"), [(0.5, 1), (0.1, 1), (3.0e-7, 1), (0.25, 0.5)])
 def test_quantise2_equals_the_reference(twobit: Any, rng: np.random.Generator, threshold: float, share: float) -> None:
     for n in LENGTHS:
@@ -86,6 +87,7 @@ def unsent(values: NDArray[np.float32], threshold: float) -> float:
     return float(np.square(np.where(wide >= threshold / 2, wide - threshold, wide)).sum())
 
 
+@pytest.mark.slow
 def test_decode_of_any_bytes_equals_the_reference(twobit: Any, rng: np.random.Generator) -> None:
     for n in LENGTHS:
         data = rng.integers(0, 256, packed_size(n), dtype=np.uint8)  # all four codes, 01 too
@@ -97,6 +99,7 @@ def test_decode_of_any_bytes_equals_the_reference(twobit: Any, rng: np.random.Ge
             assert same_bits(actual, expected), (add, n)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2, 8, MOST_SUMMED])
 def test_k_way_sum_equals_the_reference_in_any_order(twobit: Any, rng: np.random.Generator, workers: int) -> None:
     for n in (0, 1, 33, 1000, 16384 + 17):
@@ -110,18 +113,21 @@ def test_k_way_sum_equals_the_reference_in_any_order(twobit: Any, rng: np.random
         assert same_bits(actual, shuffled)
 
 
+@pytest.mark.slow
 def test_k_way_sum_counts_to_the_last_worker(twobit: Any) -> None:
     out = np.zeros(5, np.float32)
     twobit.decode2([np.full(4, 0b11111010, np.uint8)] * MOST_SUMMED, 0.5, out, True)
     assert out.tolist() == [63.5, 63.5, -63.5, -63.5, 63.5]
 
 
+@pytest.mark.slow
 def test_code_01_is_nothing(twobit: Any) -> None:
     out = np.full(4, 9.0, np.float32)
     twobit.decode2([np.array([0b01_11_01_10, 0, 0, 0], np.uint8)], 2.0, out, False)
     assert out.tolist() == [0, 2, 0, -2]
 
 
+@pytest.mark.slow
 def test_the_documented_bytes(twobit: Any) -> None:
     gradient = np.array([0, 2, 0, -2, 2, 0, 0, -2], np.float32)
     out = np.full(4, 255, np.uint8)
@@ -129,6 +135,7 @@ def test_the_documented_bytes(twobit: Any) -> None:
     assert out.tolist() == [0x32, 0xC2, 0, 0]
 
 
+@pytest.mark.slow
 def test_golden_vectors_recorded_from_mxnet(twobit: Any) -> None:
     arrays, facts = dict(np.load(f"{GOLDEN}.npz")), json.loads(Path(f"{GOLDEN}.json").read_text())
     compared = 0
@@ -174,11 +181,13 @@ CHOSEN = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "expected"), [("numpy", "reference False"), ("auto", "cpu True")])
 def test_the_setting_is_read_from_the_environment(setting: str, expected: str) -> None:
     assert run(CHOSEN, KVSTORE_KERNELS=setting) == expected
 
 
+@pytest.mark.slow
 def test_numpy_serves_where_numba_does_not_import() -> None:
     assert run("import sys; sys.modules['numba'] = None; " + CHOSEN, KVSTORE_KERNELS="auto") == "reference True"
 

@@ -43,6 +43,7 @@ def test_a_block_is_signs_transform_and_levels(rng: np.random.Generator) -> None
     assert np.allclose(out, 1 + np.where(negative, -back, back), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2, 3, 4])
 def test_twins_agree_bit_for_bit(twin_of: Callable[[str], Any], bits: int, rng: np.random.Generator) -> None:
     twin = twin_of("eden")
@@ -54,6 +55,7 @@ def test_twins_agree_bit_for_bit(twin_of: Callable[[str], Any], bits: int, rng: 
                 assert found[0] == found[1], (n, block, scaled)
 
 
+@pytest.mark.slow
 def test_whole_levels_decode_exactly_even_where_all_codes_are_equal(twin_of, rng):
     """Equal codes give the largest sums, which 8-bit and 16-bit lanes have to hold."""
     equal = [

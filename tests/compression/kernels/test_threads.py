@@ -71,6 +71,7 @@ def test_a_wrong_count_is_refused(monkeypatch, text):
         thread_count()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [False, True])
 @pytest.mark.parametrize("compression", [{"type": "auto"}, {"type": "2bit", "pull": "eden"}])
 def test_results_depend_neither_on_threads_nor_on_servers(make_job, monkeypatch, compression, optimizer):

@@ -13,6 +13,8 @@ import pytest
 from kvstore.compression import policy as policy_module
 from kvstore.compression.policy import CompressionPolicy, warm_up
 
+pytestmark = pytest.mark.slow
+
 CODE = """
 import json, numba, numpy as np, os, sys
 from kvstore.compression.codec import Context, Payload

@@ -28,6 +28,7 @@ def test_version_1_opens(tmp_path, content, expected):
     assert has_finished(PeriodicCheckpoint(tmp_path, 3, "second", 1)) == expected
 
 
+@pytest.mark.slow
 def test_only_the_run_after_the_finished_one_is_told(tmp_path):
     def is_told(*arguments):
         flags = f"-m kvstore.server launch -n 1 --checkpoint-dir {tmp_path} --checkpoint-every 1 --".split()

@@ -208,6 +208,7 @@ def test_equal_rounds_are_no_news(load: Any, rounds: Any, caplog: pytest.LogCapt
     assert caplog.text == ""
 
 
+@pytest.mark.slow
 def test_every_store_warns(make_job: MakeJob, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     checkpoint = Checkpoint({"w": {"value": np.ones(2, np.float32)}}, save="x")
     note_rounds(checkpoint, {"w": {1, 2}})

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import numpy as np
+import pytest
 
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
@@ -70,6 +71,7 @@ def test_declarations_go_to_every_server() -> None:
     assert found[0].message == Declare(sequence=0, rank=0, entries=entries, timeout=UNTIL_DEADLINE)
 
 
+@pytest.mark.slow
 def test_values_of_rank_0_reach_everybody_in_several_messages(make_job: MakeJob) -> None:
     job = make_job(2, 3, chunk_elements=64, message_bytes=1024)
     values = np.arange(20_000, dtype=np.float32)
@@ -83,6 +85,7 @@ def test_values_of_rank_0_reach_everybody_in_several_messages(make_job: MakeJob)
         assert empty.shape == (0, 3) and empty.dtype == np.int32
 
 
+@pytest.mark.slow
 def test_another_shape_or_dtype_is_refused_on_that_rank(make_job: MakeJob) -> None:
     job = make_job(3)
 
@@ -96,6 +99,7 @@ def test_another_shape_or_dtype_is_refused_on_that_rank(make_job: MakeJob) -> No
     assert "(4, 2)" in errors[1].text and "(4, 1)" in errors[1].text
 
 
+@pytest.mark.slow
 def test_a_rank_waits_for_rank_0(make_job: MakeJob) -> None:
     first, second = make_job(2, 2).stores
     with ThreadPoolExecutor(1) as pool:
@@ -106,6 +110,7 @@ def test_a_rank_waits_for_rank_0(make_job: MakeJob) -> None:
     np.testing.assert_array_equal(second.pull("w"), np.full(3, 7.0))
 
 
+@pytest.mark.slow
 def test_small_models_are_spread_over_all_servers(make_job: MakeJob) -> None:
     """Whatever the order in which each rank names the layers: only rank 0 places them, and the others ask."""
     job = make_job(3, 4)
@@ -123,6 +128,7 @@ def test_small_models_are_spread_over_all_servers(make_job: MakeJob) -> None:
     assert sum(held) == 203_530 and max(held) <= 1.25 * sum(held) / 4, held
 
 
+@pytest.mark.slow
 def test_keys_made_together_are_placed_by_size(make_job: MakeJob) -> None:
     """Small keys fill the gaps that large ones leave, also where they are named first."""
     job = make_job(1, 2)
@@ -132,6 +138,7 @@ def test_keys_made_together_are_placed_by_size(make_job: MakeJob) -> None:
     assert sorted(held) == [["b1", "b2"], ["w"]]
 
 
+@pytest.mark.slow
 def test_a_key_keeps_its_place_when_its_init_is_repeated_or_it_is_overwritten(make_job: MakeJob) -> None:
     """What a failed attempt has left on the servers is found again by the next one."""
     job = make_job(2, 3, chunk_elements=64, timeout=2.0)
@@ -146,6 +153,7 @@ def test_a_key_keeps_its_place_when_its_init_is_repeated_or_it_is_overwritten(ma
     np.testing.assert_array_equal(second.pull("w"), np.arange(500, dtype=np.float32))
 
 
+@pytest.mark.slow
 def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> None:
     job = make_job(2, 2)
     job.parallel(lambda store: store.init({"on 0": flat(3), "on 1": flat(2)}))
@@ -158,6 +166,7 @@ def test_a_broadcast_needs_only_the_servers_of_its_keys(make_job: MakeJob) -> No
     assert all(isinstance(error, PeerLostError) for error in job.errors(lambda store: store.broadcast("on 0", flat(3))))
 
 
+@pytest.mark.slow
 def test_ranks_wait_beyond_the_timeout_while_the_value_of_rank_0_is_arriving(make_job: MakeJob) -> None:
     """1 MB at 0.3 MB/s, which takes more than two timeouts."""
     job = make_job(2, 2, timeout=1.5, rate_limit=0.3, chunk_elements=1024, message_bytes=4096)

@@ -121,6 +121,7 @@ LOW_RANK = {"type": "powersgd", "rank": "2"}
 SHAPES = {"matrix": (20, 30), "bias": (200,), "tiny": (2, 2), "tensor": (6, 3, 5, 5)}
 
 
+@pytest.mark.slow
 def test_a_job_trains_with_it_and_what_is_no_matrix_stays_spread_or_raw(make_job: MakeJob) -> None:
     def work(store: DistStore) -> dict[str, Any]:
         store.set_gradient_compression(LOW_RANK)
@@ -137,6 +138,7 @@ def test_a_job_trains_with_it_and_what_is_no_matrix_stays_spread_or_raw(make_job
         assert found["sent"] == {"matrix": 4 * 2 * 50, "bias": 800, "tiny": 16, "tensor": 4 * 2 * (6 + 75)}
 
 
+@pytest.mark.slow
 def test_a_switch_after_init_is_refused_with_what_to_do_and_may_be_exempted(make_job: MakeJob) -> None:
     def work(store: DistStore) -> None:
         store.init("matrix", np.zeros((20, 30), np.float32))
@@ -153,6 +155,7 @@ def test_a_switch_after_init_is_refused_with_what_to_do_and_may_be_exempted(make
     make_job(2, 2, chunk_elements=64).parallel(work)
 
 
+@pytest.mark.slow
 def test_with_one_server_a_switch_after_init_works_both_ways(make_job: MakeJob) -> None:
     def work(store: DistStore) -> None:
         store.init("matrix", np.zeros((20, 30), np.float32))
@@ -163,6 +166,7 @@ def test_with_one_server_a_switch_after_init_works_both_ways(make_job: MakeJob) 
     make_job(2, 1, chunk_elements=64).parallel(work)
 
 
+@pytest.mark.slow
 def test_a_broadcast_of_another_shape_stays_whole(make_job: MakeJob) -> None:
     def work(store: DistStore) -> None:
         store.set_gradient_compression({**LOW_RANK, "min_elements": "100"})
@@ -173,6 +177,7 @@ def test_a_broadcast_of_another_shape_stays_whole(make_job: MakeJob) -> None:
     make_job(2, 3, chunk_elements=64).parallel(work)
 
 
+@pytest.mark.slow
 def test_a_key_of_a_codec_of_whole_keys_is_spread_by_a_broadcast_under_another(make_job: MakeJob) -> None:
     """Its home held all chunks, and went on waiting for them."""
 

@@ -120,6 +120,7 @@ def test_several_outs() -> None:
     assert all(np.array_equal(out, EXPECTED) for out in outs)
 
 
+@pytest.mark.slow
 def test_chunks_go_straight_into_a_torch_tensor() -> None:
     torch = pytest.importorskip("torch", reason="PyTorch is not installed")
     weight = torch.nn.Parameter(torch.zeros(10, 15))
@@ -310,6 +311,7 @@ def test_seconds_and_shares_are_floats_and_all_else_whole_numbers() -> None:
                 assert type(count) is (float if name.endswith(("seconds", "share")) else int), name
 
 
+@pytest.mark.slow
 def test_only_waiting_counts_as_waiting(make_job: Any) -> None:
     store = make_job(1, 1).stores[0]
     store.init("w", np.zeros(3, np.float32))

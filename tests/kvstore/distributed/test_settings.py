@@ -14,6 +14,8 @@ from kvstore.distributed.store import DistStore
 from kvstore.errors import ConfigError, MismatchError, OperationTimeoutError, ParameterError, UnknownNameError
 from kvstore.runtime.state_machine import server_address
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 
 

@@ -64,6 +64,7 @@ def test_nobody_answers() -> None:
     assert not [thread for thread in threading.enumerate() if thread.name == "kvstore-worker"]
 
 
+@pytest.mark.slow
 def test_a_refusal_is_told_at_once(make_job: MakeJob) -> None:
     config = make_job(1, 1).config
     other = read_config(
@@ -75,6 +76,7 @@ def test_a_refusal_is_told_at_once(make_job: MakeJob) -> None:
     assert time.monotonic() - started < other.timeout / 3
 
 
+@pytest.mark.slow
 def test_a_worker_without_the_secret_of_the_job_learns_what_to_set(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -94,6 +96,7 @@ def test_a_worker_without_the_secret_of_the_job_learns_what_to_set(
         scheduler.close()
 
 
+@pytest.mark.slow
 def test_operations_after_close_end(make_job: MakeJob) -> None:
     store = make_job().stores[0]
     thread = store._thread

@@ -31,6 +31,8 @@ from kvstore.server.gossip.coordinator import Coordinator
 from kvstore.shared_types import Role
 from kvstore.store import KVStore
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 

@@ -9,6 +9,8 @@ from kvstore.errors import CheckpointError, KVStoreError, MismatchError
 from kvstore.group.group import ranks_by_host
 from tests.kvstore.local_steps.test_catch_up import replace
 
+pytestmark = pytest.mark.slow
+
 
 def random_bytes(seed, size):
     return np.random.default_rng(seed).integers(0, 256, size, np.uint8)

@@ -136,16 +136,19 @@ def written(code: str) -> list[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stderr.splitlines()
 
 
+@pytest.mark.slow
 def test_a_worker_writes_from_the_level_on() -> None:
     (line,) = written(f"kvstore.create(); kvstore.create(); {SAY}")
     assert line.endswith("INFO kvstore.x: heard")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [CONFIGURE + "kvstore.create();", "kvstore.create();" + CONFIGURE])
 def test_an_application_that_configured_logging_writes_alone(order: str) -> None:
     assert written(order + SAY) == ["application: heard"]
 
 
+@pytest.mark.slow
 def test_a_level_that_the_application_chose_stays() -> None:
     assert written("logging.getLogger('kvstore').setLevel('ERROR'); kvstore.create();" + SAY) == []
 
@@ -180,6 +183,7 @@ def test_busy_workers_get_half_an_hour_unless_a_timeout_is_set(variables, settin
     assert (config.timeout, config.peer_timeout) == expected
 
 
+@pytest.mark.slow
 def test_busy_workers_get_the_timeout_of_the_process_group(preloaded, tmp_path):
     (tmp_path / "program.py").write_text(
         "import datetime, torch.distributed as dist; from kvstore.config import read_config\n"

@@ -61,6 +61,7 @@ def test_every_store_is_described() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_the_open_store_of_a_process_is_found_by_its_name(make_job: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     job = make_job(average=True)
     monkeypatch.setattr("kvstore.distributed.store.DistStore", lambda *_: job.stores[0])  # it has joined already

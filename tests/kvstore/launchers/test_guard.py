@@ -15,6 +15,8 @@ import pytest
 
 from kvstore.launchers import guard
 
+pytestmark = pytest.mark.slow
+
 # Ignores SIGTERM; says when it is ready.
 STUBBORN = """
 import signal, sys, time

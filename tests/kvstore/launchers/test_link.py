@@ -13,6 +13,8 @@ from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
 from kvstore.shared_types import Role
 
+pytestmark = pytest.mark.slow
+
 GONE = [Exited(role=Role.WORKER, rank=rank, code=-9) for rank in range(3)]
 
 

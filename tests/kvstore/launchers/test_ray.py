@@ -53,6 +53,7 @@ def train(services: Services, rank: int) -> tuple[int, list[float]]:
     raise AssertionError("it failed five times")
 
 
+@pytest.mark.slow
 def test_a_killed_worker_goes_on_from_the_round_of_the_others(services: Services) -> None:
     with ThreadPoolExecutor() as threads:
         first, second = threads.map(train, [services] * 2, range(2))

@@ -3,6 +3,10 @@
 import os
 import subprocess
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 RANK_0_OF_2 = """
 import torch.distributed as dist
 import torch.testing._internal.distributed.fake_pg

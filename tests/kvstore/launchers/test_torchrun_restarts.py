@@ -15,6 +15,8 @@ from tests.launched import free_port
 
 pytest.importorskip("torch", reason="PyTorch is not installed")
 
+pytestmark = pytest.mark.slow
+
 AGENT = """
 import atexit, json, logging, os, pathlib, signal, sys, threading
 import numpy as np, torch, torch.distributed as dist

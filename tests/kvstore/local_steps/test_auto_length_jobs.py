@@ -14,6 +14,8 @@ from tests.kvstore.local_steps.test_automatic_fragments import Trainer, assert_n
 from tests.kvstore.local_steps.test_balance import Clock
 from tests.kvstore.local_steps.test_catch_up import replace, together
 
+pytestmark = pytest.mark.slow
+
 each_setting = pytest.mark.parametrize("settings", [{}, {"fragments": 1}, {"fragments": 4}, {"delay": 0}], ids=str)
 
 

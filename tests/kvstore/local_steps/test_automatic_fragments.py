@@ -15,6 +15,8 @@ from tests.kvstore.conftest import wait_for_snapshot
 from tests.kvstore.local_steps.test_balance import Clock
 from tests.kvstore.local_steps.test_catch_up import replace, together
 
+pytestmark = pytest.mark.slow
+
 EVERY = 9
 NAMES = "abcdefgh"
 SPLIT_AT = 4 * EVERY

@@ -36,6 +36,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"delay": 8}, {"fragments": 2, "delay": 3}, {"compression_params": None}])
 def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, settings: dict[str, Any]) -> None:
     every, rounds = 20, 6

@@ -16,6 +16,8 @@ from kvstore.distributed.store import DistStore
 from kvstore.errors import MismatchError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
+pytestmark = pytest.mark.slow
+
 EVERY, WAIT = 4, 60.0
 SCHEDULES = [{}, {"delay": 3}, {"fragments": 2}, {"delay": 3, "fragments": 2}, {"balance": True, "fragments": 2}]
 each_schedule = pytest.mark.parametrize("schedule", SCHEDULES, ids=lambda schedule: "+".join(schedule) or "plain")

@@ -81,6 +81,7 @@ def distance(found: Weights, expected: Weights) -> float:
     return float(np.sqrt(sum(float(np.square(found[key] - expected[key]).sum()) for key in expected) / way))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "average"),
     [
@@ -123,6 +124,7 @@ def test_a_standard_name_and_its_alias_mean_the_same(name: str, alias: str, valu
         result(**{name: value, alias: value})
 
 
+@pytest.mark.slow
 def test_two_bits_come_close(make_job: Any) -> None:
     results = make_job(2, 1).parallel(lambda store: trained(store, 6, learning_rate=0.7, momentum=0.5))
     assert 1e-4 < distance(results[0], plain_loop(2, 6, 0.7, 0.5)[0]) < 0.2
@@ -155,6 +157,7 @@ def test_outer_settings_that_are_left_out(settings, lr, momentum):
         np.testing.assert_allclose(weights["w"], expected, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_the_momentum_warms_up_identically_on_any_number_of_servers_and_across_a_snapshot(make_job, tmp_path):
     def train(store):
         weights = start()
@@ -170,6 +173,7 @@ def test_the_momentum_warms_up_identically_on_any_number_of_servers_and_across_a
     assert resumed.parallel(train) == [(whole, 3)] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 4])
 @pytest.mark.parametrize("compression", [None, {"type": "auto"}, {"type": "2bit", "threshold": 0.1}])
 def test_a_training_goes_on_bit_for_bit(make_job: Any, tmp_path: Path, compression: Any, delay: int) -> None:
@@ -204,6 +208,7 @@ def test_a_training_goes_on_bit_for_bit(make_job: Any, tmp_path: Path, compressi
             np.testing.assert_array_equal(found[key], array)
 
 
+@pytest.mark.slow
 def test_nan_on_one_worker_is_raised_on_all_and_changes_nothing(make_job: Any) -> None:
     def train(store: Any) -> tuple[NDArray, NDArray]:
         weights = {"w": np.zeros(100, "f4")}
@@ -289,6 +294,7 @@ def test_a_checkpoint_knows_that_a_round_is_aborted(tmp_path: Path) -> None:
         assert later["w"].tolist() == [step] * 3
 
 
+@pytest.mark.slow
 def test_nan_in_one_fragment_leaves_the_ranks_in_line(make_job: Any) -> None:
     """Both ranks raise in the same step, and their later rounds are of the same steps."""
 
@@ -326,6 +332,7 @@ def test_a_store_serves_the_last_one_made() -> None:
     assert (first["w"].tolist(), second["w"].tolist()) == ([0.0] * 3, [2.0] * 3)
 
 
+@pytest.mark.slow
 def test_nested_arrays_that_nobody_can_write_come_back_new() -> None:
     jax = pytest.importorskip("jax", reason="jax is not installed")
     weights = {"dense": {"w": jax.numpy.ones((2, 3)), "b": jax.numpy.zeros(3)}}
@@ -373,6 +380,7 @@ def test_what_does_not_fit_is_refused() -> None:
         local.load_state_dict({})
 
 
+@pytest.mark.slow
 def test_an_asynchronous_store_is_refused(make_job: Any) -> None:
     with pytest.raises(ConfigError, match="got 'dist_async'"):
         kvstore.LocalSteps(make_job(1, 1, "dist_async").stores[0], {"w": np.ones(3, "f4")})
@@ -405,6 +413,7 @@ def test_a_jump_without_set_weights_is_warned_of(at, caplog):
     assert caplog.text.count("call LocalSteps.set_weights") == (at is not None)
 
 
+@pytest.mark.slow
 def test_rebind_with_a_round_in_flight_and_a_fragment_left_empty(make_job):
     def train(store):
         weights = {name: np.zeros(2, "f4") for name in "abc"}

@@ -10,6 +10,8 @@ from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
 
+pytestmark = pytest.mark.slow
+
 TOP_K = {"type": "topk", "ratio": 0.25, "min_elements": 0}
 UPDATE = np.linspace(1, 2, 512, dtype="f4")
 

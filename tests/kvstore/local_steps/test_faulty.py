@@ -10,6 +10,8 @@ from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
 
+pytestmark = pytest.mark.slow
+
 EVERY = 4
 AVERAGING = {"outer_lr": 1.0, "outer_momentum": 0.0}
 TOP_K = {"type": "topk", "ratio": 0.25, "min_elements": 0}

@@ -11,6 +11,8 @@ from tests.kvstore.local_steps.test_diloco import advance, start
 
 __all__ = ["make_job"]
 
+pytestmark = pytest.mark.slow
+
 
 def train_until(local, weights, total):
     while local.steps < total:

@@ -10,6 +10,8 @@ from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("delay", "models"), [(0, 1), (1, 2)])
 def test_a_worker_holds_one_copy_of_the_model_and_one_more_with_a_delay(make_job, monkeypatch, delay, models):

@@ -98,6 +98,7 @@ def clock(monkeypatch):
     return clock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fragments", "delays"), [(1, [10, 10, 3, 3, 3, 10, 10]), (2, [10, 3, 3, 3, 3, 10, 10])])
 def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_job, clock, caplog, fragments, delays):
     """A round's duration is sent with the first fragment's next round, and sets the delay of the one after that."""
@@ -127,6 +128,7 @@ def test_all_ranks_apply_each_round_in_the_same_step_and_lose_no_progress(make_j
     assert "sync_every=66 or more" in warning
 
 
+@pytest.mark.slow
 def test_only_one_rank_gives_the_hint(make_job, clock, caplog, monkeypatch):
     def train(store):
         weights = {"w": np.zeros(10, np.float32)}
@@ -177,6 +179,7 @@ def may_encode(monkeypatch):
     return event
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_checkpoints", [False, True])
 def test_training_continues_while_the_snapshot_is_encoded(make_job, may_encode, tmp_path, has_checkpoints):
     def train(store):
@@ -196,6 +199,7 @@ def test_training_continues_while_the_snapshot_is_encoded(make_job, may_encode, 
     assert (weights == 2 + 2).all()
 
 
+@pytest.mark.slow
 def test_a_codec_that_fails_in_the_background_fails_the_round_on_all_ranks(make_job, monkeypatch, caplog):
     encode = KeyEncoder._encode_chunk
 
@@ -223,6 +227,7 @@ def test_a_codec_that_fails_in_the_background_fails_the_round_on_all_ranks(make_
     assert "a fault of the codec" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_round_is_timed_until_its_result_arrives_not_until_it_is_applied(make_job, may_encode, monkeypatch):
     now, durations = [0.0], []
     monkeypatch.setattr("kvstore.local_steps.round.time", SimpleNamespace(monotonic=lambda: now[0]))

@@ -8,6 +8,7 @@ from kvstore.errors import ConfigError
 from kvstore.piggyback import Piggyback
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [{}, {"delay": 3}, {"delay": 3, "fragments": 2}], ids=str)
 def test_all_ranks_read_all_rows_once_the_round_has_ended(make_job, schedule):
     def train(store):
@@ -43,6 +44,7 @@ def test_a_table_is_attached_once_and_before_the_first_step():
         local.attach(Piggyback("second", (1,)))
 
 
+@pytest.mark.slow
 def test_a_store_that_averages_does_not_divide_the_table(make_job):
     def train(store):
         weights = {"w": np.zeros(4, np.float32)}

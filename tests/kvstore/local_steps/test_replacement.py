@@ -3,11 +3,14 @@
 import os
 
 import numpy as np
+import pytest
 
 import kvstore
 from tests.cases.conftest import run_job
 
 __all__ = ["run_job"]
+
+pytestmark = pytest.mark.slow
 
 
 def replace_with_another_interval():

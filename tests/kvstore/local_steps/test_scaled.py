@@ -71,6 +71,7 @@ def test_a_converged_model_does_not_drift(workers, progress, shape):
     assert later == pytest.approx(earlier, rel=0.05) and later < alone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8", "f2", ml_dtypes.bfloat16])
 def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype):
     jobs = [make_job(3, servers) for servers in (1, 3)]
@@ -99,6 +100,7 @@ def noise(seed):
     return np.random.default_rng(seed).standard_normal(40_000) * np.geomspace(1, 10, 40_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{}, {"dtype": ml_dtypes.bfloat16}, {"fragments": 2}, {"balance": True, "delay": 1}], ids=str
 )
@@ -108,6 +110,7 @@ def test_four_independent_workers_go_twice_as_far_as_their_mean(make_job, settin
     np.testing.assert_allclose(steps @ mean / (mean @ mean), 2, rtol=0.08)
 
 
+@pytest.mark.slow
 def test_only_the_workers_of_the_round_count(make_job):
     def change_of(rank):
         return noise(rank) * (1000 if rank == 4 else 1)
@@ -116,6 +119,7 @@ def test_only_the_workers_of_the_round_count(make_job):
     assert error(steps[0], 2 * np.mean([noise(rank) for rank in range(4)], axis=0)) < 0.02
 
 
+@pytest.mark.slow
 def test_a_codecs_noise_is_not_taken_for_disagreement(make_job):
     change = noise(0)
     steps = step_in(make_job(4, 1), lambda _: change, compression_params={"type": "qsgd", "bits": 2})

@@ -11,6 +11,8 @@ from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
 
+pytestmark = pytest.mark.slow
+
 DEFAULTS = {"sync_every": 6, "outer_lr": 1.0, "outer_momentum": 0.0}
 
 

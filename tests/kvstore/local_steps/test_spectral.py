@@ -77,6 +77,7 @@ def test_wrong_settings_are_refused():
         first_step(outer_merge="spectral", compression_params={"type": "topk"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8", "f2", ml_dtypes.bfloat16])
 def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype):
     results = [found for servers in (1, 3) for found in make_job(2, servers).parallel(lambda kv: trained(kv, dtype))]
@@ -88,6 +89,7 @@ def test_all_ranks_get_identical_bits_from_any_number_of_servers(make_job, dtype
     assert all(0.1 < mean < 0.5 for mean in moved.values())
 
 
+@pytest.mark.slow
 def test_a_local_store_computes_the_bits_of_the_servers(make_job):
     def train(store, **settings):
         return bits(trained(store, same_data=True, compression_params=None, **settings)[1])
@@ -116,6 +118,7 @@ def test_a_row_sparse_key_keeps_the_mean(lazy):
     np.testing.assert_array_equal(store.pull("table", out=np.empty_like(CHANGE)), -CHANGE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync_every", [5, 50])
 @pytest.mark.parametrize("source", ["periodic", "saved"])
 @pytest.mark.parametrize(("began_with", "step"), [(SPECTRAL, MERGED), ({"outer_momentum": 0}, CHANGE)])

@@ -14,7 +14,7 @@ from kvstore.network.addresses import SERVER_ROUTE, join_gateway, join_tcp, spli
 from kvstore.network.zmq import ZmqTransport
 from tests.kvstore.network.proxy import Proxy
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 CONFIG = Config(secret="0123456789abcdef", heartbeat=0.2, dead_after=4.0)
 PATIENCE = 60.0
 

@@ -106,6 +106,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_rows_of_ended_processes_are_given_out_again(region: Region) -> None:
     command = [sys.executable, "-c", READER, str(region.process), str(region.file), region.token]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -149,6 +150,7 @@ def test_slots_that_do_not_exist_are_refused(region: Region) -> None:
             view.read(slot, size)
 
 
+@pytest.mark.slow
 def test_a_forked_child_frees_nothing(region: Region) -> None:
     row, view = reader(region)
     assert region.put(b"kept", row) == 0

@@ -31,6 +31,7 @@ def buffers(port: int) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "near", "small"), [(OTHER_HOST, True, True), (OTHER_HOST, False, False), ("127.0.0.1", True, False)]
 )

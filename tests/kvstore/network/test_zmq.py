@@ -26,6 +26,8 @@ from kvstore.network.zmq import ZmqTransport, _real_endpoint
 from kvstore.shared_types import Frame, Limits, Role
 from tests.kvstore.network.conftest import PATIENCE, Make, until
 
+pytestmark = pytest.mark.slow
+
 SEED = 20
 CONFIG = Config(role=Role.SERVER, root_uri="127.0.0.1", root_port=9, num_workers=1, num_servers=1)
 

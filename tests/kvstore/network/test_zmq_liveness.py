@@ -20,6 +20,8 @@ from kvstore.network.zmq import ZmqTransport
 from kvstore.shared_types import Frame
 from tests.kvstore.network.conftest import PATIENCE, Make, until
 
+pytestmark = pytest.mark.slow
+
 QUICK = Config(heartbeat=0.2, dead_after=3.0)
 
 

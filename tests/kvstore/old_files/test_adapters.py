@@ -72,6 +72,7 @@ def register(monkeypatch):
     registry.codec_named.cache_clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Steps, Derived, Fused])
 def test_a_codec_of_the_first_interface_trains_with_error_feedback(register, make_job, codec):
     def train(store):

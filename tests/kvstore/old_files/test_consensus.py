@@ -9,6 +9,8 @@ import pytest
 from kvstore.checkpoint.consensus import all_gather_exchange, run_on_all_ranks
 from kvstore.errors import CheckpointError, KVStoreError
 
+pytestmark = pytest.mark.slow
+
 
 class Group:
     """An all-gather among threads."""

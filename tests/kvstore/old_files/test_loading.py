@@ -73,6 +73,7 @@ def test_a_local_store_goes_on(tmp_path: Path) -> None:
     assert content(tmp_path / "local") == content(GOLDEN / "local.later.ckpt")
 
 
+@pytest.mark.slow
 def test_a_job_goes_on(make_job: Callable[..., Any], tmp_path: Path) -> None:
     def resume(store: KVStore) -> None:
         begin(store)

@@ -62,6 +62,7 @@ def test_python_names_and_signatures(monkeypatch):
     assert [line for line in PYTHON if not line.startswith(NEED_EXTRAS) and broken(line)] == []
 
 
+@pytest.mark.slow
 def test_names_and_signatures_of_the_torch_bindings(monkeypatch):
     pytest.importorskip("torch")
     import_with_stand_ins(monkeypatch, "huggingface", "transformers")

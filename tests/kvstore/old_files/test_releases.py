@@ -53,6 +53,7 @@ def test_optimizer_states(release):
         check_training(store, ["w"], values)
 
 
+@pytest.mark.slow
 @each_release
 def test_checkpoint_of_a_job(release, make_job):
     def resume(store):
@@ -63,6 +64,7 @@ def test_checkpoint_of_a_job(release, make_job):
     make_job(2, 1).parallel(resume)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [path for path in RELEASES if path.name != "b61c7b0"], ids=lambda path: path.name)
 def test_snapshot_of_a_job(release, make_job, tmp_path):
     def resume(store):

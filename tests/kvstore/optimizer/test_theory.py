@@ -71,6 +71,7 @@ def test_settings_are_read_and_checked() -> None:
         refuse_staleness("dist_sync", config)
 
 
+@pytest.mark.slow
 def test_a_job_bounds_staleness_and_reports_it(make_job: MakeJob) -> None:
     job = make_job(2, 1, store="dist_async", staleness=1, smoothness=0.5)
 
@@ -92,6 +93,7 @@ def test_a_job_bounds_staleness_and_reports_it(make_job: MakeJob) -> None:
     assert max(counts) <= 3
 
 
+@pytest.mark.slow
 def test_a_rate_beyond_the_theory_warns_where_it_is_set(make_job: MakeJob) -> None:
     store = make_job(1, 1, store="dist_async", staleness=16, on_stale="drop", smoothness=0.25).stores[0]
     with pytest.warns(UserWarning, match="staleness 16"):

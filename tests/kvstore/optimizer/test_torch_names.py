@@ -8,6 +8,7 @@ from kvstore.errors import ParameterError
 from kvstore.optimizer.spec import make_spec
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "torch_name", "arguments", "torch_only"),
     [
@@ -56,6 +57,7 @@ def test_the_names_override_a_spec_and_may_be_text():
     assert spec == make_spec("adam", learning_rate=0.1, beta1=0.8, beta2=0.9)
 
 
+@pytest.mark.slow
 def test_the_bindings_take_the_names_and_compression_as_text():
     torch = pytest.importorskip("torch")
     from kvstore.bindings.torch import Trainer, codec_hook

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 START = """
 import os, signal, sys, threading
 from kvstore.runtime import termination
@@ -97,7 +99,6 @@ multiprocessing.get_context("fork").Process(target=load, daemon=True).start(); t
 }  # fmt: skip
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(("program", "code", "output"), CASES.values(), ids=CASES)
 def test_sigterm(program, code, output):
     done = subprocess.run([sys.executable, "-c", START + program], capture_output=True, text=True, timeout=60)

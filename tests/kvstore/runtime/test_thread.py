@@ -61,6 +61,7 @@ one = AtExit(lambda failed: print("failed" if failed else "well", flush=True))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "printed"),
     [

@@ -241,6 +241,7 @@ def test_cupy_arrays_go_through_cupy(cupy: Any) -> None:
 # --- torch and jax, where they are installed ----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["float32", "float16", "bfloat16", "float64", "int64", "uint8", "bool"])
 def test_torch_tensors_of_every_type_come_and_go(name: str) -> None:
     torch = pytest.importorskip("torch")
@@ -257,6 +258,7 @@ def test_torch_tensors_of_every_type_come_and_go(name: str) -> None:
     assert tensor.to(torch.int64).tolist() == torch.tensor([[1, 1, 1], [1, 4, 1]]).to(tensor.dtype).long().tolist()
 
 
+@pytest.mark.slow
 def test_torch_parameters_channels_last_and_shared_memory() -> None:
     torch = pytest.importorskip("torch")
     weight = torch.nn.Parameter(torch.ones(2, 3))
@@ -273,6 +275,7 @@ def test_torch_parameters_channels_last_and_shared_memory() -> None:
         describe(torch.ones(2, dtype=torch.complex64), "w")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["float32", "bfloat16", "float16", "int32", "bool"])
 def test_jax_arrays_are_read_and_made_but_never_written(name: str) -> None:
     jax = pytest.importorskip("jax")

@@ -13,6 +13,8 @@ from tests.compression.conftest import cuda_files_on_host, cupy_or_skip
 from tests.simulator import pretend_cupy
 
 __all__ = ["cuda_files_on_host"]
+
+pytestmark = pytest.mark.slow
 SHAPE = (70, 130)
 SETTINGS = [
     *({"type": name} for name in sorted({"auto", *known_names()})),
@@ -23,7 +25,7 @@ SETTINGS = [
 
 @pytest.fixture(
     params=[
-        pytest.param("pretend", marks=pytest.mark.processes),
+        pytest.param("pretend", marks=pytest.mark.slow),
         pytest.param("gpu", marks=[pytest.mark.gpu, pytest.mark.cupy]),
     ]
 )

@@ -372,6 +372,7 @@ def test_the_help_of_launch_lists_each_option_once_and_the_everyday_ones_first()
     assert listed[-2:] == ["--gossip", "--help"] and "Starting workers over ssh:" in output
 
 
+@pytest.mark.slow
 def test_help_launcher_and_scheduler_load_nothing_heavy() -> None:
     code = (
         "import sys; from kvstore.server.cli import cli; cli(['launch', '--help'], standalone_mode=False);"
@@ -397,6 +398,7 @@ def scheduler() -> Iterator[tuple[str, str]]:
         assert process.wait(20) == 143
 
 
+@pytest.mark.slow
 def test_status_and_check_of_a_real_scheduler(scheduler: tuple[str, str]) -> None:
     host, port = scheduler
     shown = run("status", "--root-uri", host, "--root-port", port)
@@ -421,6 +423,7 @@ def test_status_without_scheduler() -> None:
     assert "no answer from tcp://127.0.0.1:1 within 0.2 s" in text
 
 
+@pytest.mark.slow
 def test_occupied_port_is_named(scheduler: tuple[str, str]) -> None:
     command = [sys.executable, "-m", "kvstore.server", "launch", "-n", "1", "--port", scheduler[1], "--", "true"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False, env=dict(os.environ))

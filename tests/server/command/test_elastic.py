@@ -13,6 +13,8 @@ from kvstore.server.cli import cli
 from kvstore.shared_types import MUST_RESTART
 from tests.launched import GRADKV, TOKEN, Commands
 
+pytestmark = pytest.mark.slow
+
 # Every step adds 1, so the weights count the steps whoever takes them. It trains until the file `done` exists.
 PROGRAM = """
 import os, time

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore.checkpoint.periodic import latest_whole
 from tests.launched import Commands
 from tests.server.command.test_elastic import launch
+
+pytestmark = pytest.mark.slow
 
 # It waits in the middle of the third round, and after the file `goes on` exists, in the middle of the fifth.
 PROGRAM = """

@@ -23,7 +23,7 @@ from kvstore.shared_types import Role
 from tests.launched import GRADKV, Commands, reserved_port
 from tests.server.command.remote import Relay, ssh
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 
 SUMS = """
 import numpy as np

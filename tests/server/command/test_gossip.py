@@ -23,6 +23,7 @@ def test_compares_three_ways_of_pairing() -> None:
     assert [line.split()[0] for line in result.output.splitlines()[-3:]] == ["adaptive", "random", "ring"]
 
 
+@pytest.mark.slow
 def test_reads_speeds_and_draws(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     (tmp_path / "speeds.csv").write_text("0,2,3\n2,0,4\n3,4,0\n")

@@ -114,6 +114,7 @@ def job(program: str, *options: str) -> Iterator[tuple[subprocess.Popen[str], su
                 joined.kill()
 
 
+@pytest.mark.slow
 def test_a_worker_joins_by_the_printed_command() -> None:
     with job(WORKER) as (launcher, joined):
         outputs = [process.communicate(timeout=60)[0] for process in (launcher, joined)]
@@ -141,6 +142,7 @@ def child(parent: subprocess.Popen[str], role: str) -> psutil.Process:
     return next(child for child in psutil.Process(parent.pid).children() if child.environ().get("DMLC_ROLE") == role)
 
 
+@pytest.mark.slow
 def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> None:
     with job(WAITS, "--max-restarts", "2", "--checkpoint-dir", str(tmp_path), "--checkpoint-every", "2") as (
         launcher,
@@ -191,6 +193,7 @@ raise SystemExit(7)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "code", "verdict"), [("2", 7, "worker 0 exited with code 7"), ("1", 1, "all workers were lost")]
 )
@@ -202,6 +205,7 @@ def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str
     assert (launcher.returncode, joined.returncode) == (code, 7)
 
 
+@pytest.mark.slow
 def test_a_hostile_launcher_sets_no_other_variable() -> None:
     config = Config(secret=JOB["KVSTORE_SECRET"])
     with closing(Gateway(PublicAddress(), config, RemoteWorkers(dead_after=10.0))) as gateway:
@@ -217,6 +221,7 @@ def test_a_hostile_launcher_sets_no_other_variable() -> None:
                 joined.kill()
 
 
+@pytest.mark.slow
 def test_join_repeats_that_it_leaves_if_that_message_is_lost(monkeypatch) -> None:
     workers, departures = RemoteWorkers(dead_after=60.0), []
     receive = workers.receive
@@ -239,6 +244,7 @@ def test_join_repeats_that_it_leaves_if_that_message_is_lost(monkeypatch) -> Non
     assert joined.returncode == 0 and len(departures) >= 2 and not workers.by_node
 
 
+@pytest.mark.slow
 def test_ctrl_c_within_a_library_names_the_line_of_a_program_without_a_file() -> None:
     program = """from kvstore.runtime.interrupts import postpone, report_briefly
 report_briefly()

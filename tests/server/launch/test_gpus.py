@@ -103,6 +103,7 @@ with kvstore.create("dist_gossip") as kv:
 """
 
 
+@pytest.mark.slow
 def test_launch_and_join_on_one_machine():
     server, worker = [sys.executable, "-m", "kvstore.server"], ["--", sys.executable, "-c", WORKER]
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "env": {**os.environ, CUDA: "4,6"}}

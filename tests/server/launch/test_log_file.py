@@ -47,6 +47,7 @@ def test_output_resumes_with_a_notice(tmp_path: Path, monkeypatch: pytest.Monkey
     assert (tmp_path / "log").read_text() == f"before\n\n{notice}\nafter\nend\n"
 
 
+@pytest.mark.slow
 @needs_full
 @pytest.mark.parametrize("options", [[], ["--no-prefix"]])
 def test_launch_finishes_with_a_full_log(tmp_path: Path, options: list[str]) -> None:
@@ -56,6 +57,7 @@ def test_launch_finishes_with_a_full_log(tmp_path: Path, options: list[str]) -> 
     assert ran.returncode == 0 and (tmp_path / "done 0").exists()
 
 
+@pytest.mark.slow
 @needs_full
 def test_join_finishes_with_a_full_log(tmp_path: Path) -> None:
     worker, log = [sys.executable, "-c", WORKER, str(tmp_path)], tmp_path / "log"

@@ -16,6 +16,8 @@ import pytest
 
 from kvstore.server.launch.plan import Plan
 
+pytestmark = pytest.mark.slow
+
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
 

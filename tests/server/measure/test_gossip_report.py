@@ -24,6 +24,7 @@ def test_table(capsys: pytest.CaptureFixture[str]) -> None:
     assert ["ring", "0.500", "3", "2", "1.5", "50.0%", "not", "in", "2", "rounds"] in lines
 
 
+@pytest.mark.slow
 def test_figure(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     plot([trace(scheme, 0.01) for scheme in Scheme], "title", tmp_path / "a.png")

@@ -9,7 +9,11 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
+
 from tests.launched import run
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import sys, urllib.request

@@ -40,6 +40,7 @@ def browse(address: str, folder: Path) -> str:
     return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout
 
 
+@pytest.mark.slow
 @needs_browser
 def test_the_page_follows_a_job(tmp_path: Path) -> None:
     with Address.at(0) as address:
@@ -57,6 +58,7 @@ def test_the_page_follows_a_job(tmp_path: Path) -> None:
     assert "worker 0" in shown and "running for" in shown
 
 
+@pytest.mark.slow
 @needs_browser
 def test_a_saved_page_shows_all_and_saves_itself_again(tmp_path: Path) -> None:
     """Of many workers, whose links are known."""

@@ -24,6 +24,8 @@ from kvstore.runtime.state_machine import SCHEDULER, Action, Send
 from kvstore.server.scheduler.run import run_scheduler
 from kvstore.shared_types import Frame, Role
 
+pytestmark = pytest.mark.slow
+
 DEADLINE = 60.0
 """Seconds after which a test gives up; nothing here takes a quarter of it."""
 

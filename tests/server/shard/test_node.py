@@ -158,6 +158,7 @@ def test_everybody_is_served_while_kernels_compile(make_cluster: MakeCluster) ->
     assert status(server).compression == first
 
 
+@pytest.mark.slow
 def test_a_server_that_is_ended_does_not_wait_for_a_silent_scheduler() -> None:
     program = """
 import sys

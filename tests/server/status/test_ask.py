@@ -105,6 +105,7 @@ def config(endpoint: str) -> Config:
 # --- asking -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [False, True])
 def test_ask_status(keys: bool) -> None:
     with process(server_status(rank=3)) as endpoint:
@@ -113,6 +114,7 @@ def test_ask_status(keys: bool) -> None:
     assert status.keys == ([KEY] if keys else [])
 
 
+@pytest.mark.slow
 def test_ask_ignores_answers_to_other_questions() -> None:
     answered: list[int] = []
 
@@ -133,6 +135,7 @@ def test_ask_nobody(dead: str) -> None:
     assert time.monotonic() - began < 10.0
 
 
+@pytest.mark.slow
 def test_failure_of_the_asked_is_raised() -> None:
     refused = Failed(failure=Failure("ProtocolError", "protocol version 1 is not 2", {}))
     with process(lambda _: refused) as endpoint, pytest.raises(ProtocolError, match="version 1 is not 2"):
@@ -145,6 +148,7 @@ def test_ask_bad_address(endpoint: str) -> None:
         ask_status(endpoint, 30.0)
 
 
+@pytest.mark.slow
 def test_ask_job_asks_all_servers_at_once(mute: str) -> None:
     """Each of two servers answers once the other was asked too; others never do."""
     both = threading.Barrier(2)
@@ -184,6 +188,7 @@ def only_failure(findings: Sequence[Finding]) -> Finding:
     return failure
 
 
+@pytest.mark.slow
 def test_check_of_a_whole_job() -> None:
     with process(server_status()) as server:
         members = [member(Role.WORKER, 0), member(Role.SERVER, 0, server)]
@@ -223,12 +228,14 @@ def test_check_is_bounded_though_name_resolution_hangs(monkeypatch: pytest.Monke
     released.set()
 
 
+@pytest.mark.slow
 def test_check_is_given_the_address_of_a_server() -> None:
     with process(server_status(rank=2)) as endpoint:
         failure = only_failure(check_job(config(endpoint), 30.0))
     assert "is server 2 of job 'job-1'" in failure.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "mute", "unknown host", "another job", "lost", "missing", "worker lost"])
 def test_check_finds_the_one_that_is_not_well(fault: str, dead: str, mute: str) -> None:
     server, worker = Role.SERVER, Role.WORKER

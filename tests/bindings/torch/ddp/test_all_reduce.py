@@ -29,6 +29,8 @@ from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 AUTO = {"type": "auto"}
 SHAPES = {"weight": (96, 200), "bias": (96,), "empty": (0, 3), "kernel": (24, 8, 3, 3), "number": ()}
 STATE = Path(__file__).with_name("state_v1.pt")

@@ -17,6 +17,8 @@ from kvstore.bindings.torch.ddp.state import Memory  # noqa: E402
 from kvstore.compression.batched import batch  # noqa: E402
 from tests.cuda.machines import need_gpus  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 AUTO = {"type": "auto"}
 
 

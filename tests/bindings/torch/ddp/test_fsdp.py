@@ -14,6 +14,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch import average_shards  # noqa: E402
 from kvstore.errors import ParameterError  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 DEVICES = """
 import json, os, sys
 from datetime import timedelta

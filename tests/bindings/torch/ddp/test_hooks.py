@@ -14,6 +14,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import codec_hook, comm_hook  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from pathlib import Path
 

@@ -31,6 +31,8 @@ from tests.bindings.torch.ddp.test_all_reduce import (  # noqa: E402
     through_a_file,
 )
 
+pytestmark = pytest.mark.slow
+
 TWO_BIT = {"type": "2bit", "threshold": 1.0}
 STATE_2 = Path(__file__).with_name("state_v2.pt")
 

@@ -15,6 +15,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch import codec_hook, comm_hook  # noqa: E402
 from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 FOLDER = RANK = None  # the prelude of every worker's script sets them
 
 

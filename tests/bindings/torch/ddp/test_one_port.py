@@ -17,6 +17,8 @@ from kvstore.bindings.torch.ddp.state import Saved  # noqa: E402
 from kvstore.bindings.torch.ddp.store_channel import StoreChannel  # noqa: E402
 from tests.bindings.torch.ddp.one_port import run_machines  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("one_port_job.py")
 
 

@@ -7,6 +7,8 @@ from tests.launched import run_program
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import os
 import kvstore, pytest, torch

@@ -14,6 +14,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 REFUSED = pytest.mark.parametrize(
     ("change", "text"),
     [

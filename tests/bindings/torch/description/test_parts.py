@@ -19,6 +19,8 @@ from kvstore.bindings.torch.description.model import describe_configuration, des
 from kvstore.bindings.torch.description.optimizer import Hyperparameters  # noqa: E402
 from kvstore.bindings.torch.model.parameters import Parameters  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _no_time_limit(monkeypatch):

@@ -17,6 +17,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Training:
     """`ranks` trains the same model on two ranks; rank 0 runs in the main thread, which is where Ctrl-C arrives."""

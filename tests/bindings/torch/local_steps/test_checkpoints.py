@@ -18,6 +18,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
 from kvstore.bindings.torch.local_steps import checkpoint_check  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 GOLDEN = Path(__file__).with_name("checkpoint_v1")
 
 

@@ -6,6 +6,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_load_of_the_store_leaves_the_model_of_a_closed_run_alone(make_job, regression, tmp_path):
     def work(store):

@@ -6,6 +6,8 @@ import pytest
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 tell = wait_for = None  # of the prelude that every worker's script begins with
 
 
@@ -39,7 +41,6 @@ def train_with_a_late_worker():
     return [taken, adam.param_groups[0]["lr"], [tensor.tolist() for tensor in net.state_dict().values()]]
 
 
-@pytest.mark.processes
 def test_late_worker_continues_at_the_step_and_rate_of_the_job(run_job, preloaded):
     with run_job.start(train_with_a_late_worker, python=preloaded) as job:
         result = job.finish()

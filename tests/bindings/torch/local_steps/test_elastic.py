@@ -10,6 +10,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer, ElasticSampler, LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def elastic(make_job):

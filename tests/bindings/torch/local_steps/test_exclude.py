@@ -9,6 +9,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Run:
     def __init__(self, store, rows=20, max_norm=None, frozen=False, **settings):

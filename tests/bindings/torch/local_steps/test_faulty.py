@@ -14,6 +14,8 @@ from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.local_steps.settings import OUTLIER_FACTOR  # noqa: E402
 from scripts.tools.pseudo_gradient_norms import SCENARIOS, largest_ratio  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
     "momentum": lambda parameters: torch.optim.SGD(parameters, 0.01, momentum=0.9),

@@ -13,6 +13,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 tell_on_entering = wait_for = None  # of the prelude that every worker's script begins with
 JOBS = pytest.mark.parametrize("job", [{}, {"min_workers": 1}], ids=["fixed", "elastic"])
 
@@ -251,7 +253,6 @@ def replace_rank_1():
     return train_and_replace(1)
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("program", [replace_rank_0, replace_rank_1])
 def test_after_a_worker_was_replaced(run_job, preloaded, program):
     with run_job.start(program, uses=[train_and_replace], options=["--max-restarts", "1"], python=preloaded) as job:

@@ -10,6 +10,8 @@ from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.errors import ConfigError  # noqa: E402
 from tests.bindings.torch.saving.test_edits import RATE, model  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 EVERY = 4
 
 

@@ -17,6 +17,8 @@ from kvstore.bindings.torch.ddp import channel  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 CPU, TIMEOUT = torch.device("cpu"), 0.2
 
 

@@ -16,6 +16,8 @@ from torch import nn  # noqa: E402
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from tests.bindings.torch.saving.test_edits import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def start(store, how="argument", **settings):
     run = Run()

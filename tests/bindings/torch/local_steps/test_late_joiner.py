@@ -5,6 +5,8 @@ import pytest
 from tests.bindings.torch.local_steps.test_finish import Run, assert_all_equal
 from tests.kvstore.local_steps.test_catch_up import replace, together
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("total", [12, 14])
 def test_it_gets_their_model_even_if_it_steps_before_it_checks_the_target(make_job, caplog, total):

@@ -13,6 +13,8 @@ from kvstore.bindings.torch.local_steps.layout import split
 from kvstore.compat.discovery import instances_of
 from kvstore.errors import ParameterError
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = str(Path(__file__).with_name("machines.py"))
 
 

@@ -9,6 +9,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps, broadcast_parameters  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def unusual_buffers(rank):
     ramp = torch.arange(6.0) + rank

@@ -14,6 +14,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import ElasticSampler, LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 SIZE, BATCH, ACCUMULATION, EVERY = 1500, 3, 2, 4
 PER_STEP = BATCH * ACCUMULATION
 

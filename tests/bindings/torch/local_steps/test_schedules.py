@@ -16,6 +16,8 @@ from torch.optim import lr_scheduler  # noqa: E402
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.bindings.torch.local_steps.scheduler_chain import SchedulerChain  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 SCHEDULERS = {
     "recursive": lambda optimizer: [lr_scheduler.CosineAnnealingLR(optimizer, 40)],
     "bounded": lambda optimizer: [lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=40)],

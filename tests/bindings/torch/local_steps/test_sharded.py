@@ -14,6 +14,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 
+pytestmark = pytest.mark.slow
+
 JOB, ELASTIC = Path(__file__).with_name("sharded_job.py"), Path(__file__).with_name("sharded_elastic.py")
 GRADKV = [sys.executable, "-m", "kvstore.server"]
 VARIABLES = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}

@@ -23,6 +23,8 @@ from torch.utils.data import DataLoader, RandomSampler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 SIZE, EVERY = 512, 4
 
 

@@ -26,6 +26,8 @@ from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 EVERY = 4
 LENGTHS = [30, 0, 45, 21, 1, 38, 26, 0, 33, 40, 19, 27, 35, 24, 31, 30]
 ALL = {1000 * shard + offset for shard, length in enumerate(LENGTHS) for offset in range(length)}

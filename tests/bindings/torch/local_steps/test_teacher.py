@@ -21,6 +21,8 @@ from kvstore.bindings.torch.edits import modified  # noqa: E402
 from kvstore.distributed.group import StoreGroup  # noqa: E402
 from tests.bindings.torch.saving.test_sigterm import NEVER, save  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 nn = torch.nn
 
 

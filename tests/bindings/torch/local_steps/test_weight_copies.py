@@ -21,6 +21,8 @@ from torch import nn  # noqa: E402
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer  # noqa: E402
 from tests.bindings.torch.local_steps.copying_optimizers import Beside, MasterSGD  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 KINDS = ["inside", "beside", "schedule-free"]
 EXACT = {"sync_every": 4, "compression_params": None, "outer_merge": "mean"}
 

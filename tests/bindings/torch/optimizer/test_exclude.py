@@ -14,6 +14,8 @@ from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer, Trainer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def sharded(rank):
     """Rank r has r + 1 tables of its own, in front of a shared vector."""

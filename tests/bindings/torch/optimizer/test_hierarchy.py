@@ -18,6 +18,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer, Trainer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 SHAPES = [(96, 128), (128, 96), (64, 128), (128, 64), (16,)]
 ELEMENTS = sum(map(np.prod, SHAPES))
 TOPK = {"type": "topk", "ratio": 0.1, "pull": "none"}

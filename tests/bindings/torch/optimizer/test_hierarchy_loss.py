@@ -21,6 +21,8 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 SIZE = 4096
 PATIENCE = 60.0
 REMEDY = "restart the job from its checkpoint"
@@ -270,7 +272,6 @@ def train_and_lose_workers(deaths, on_servers=False):
 RESTARTED = [[6, [-18], [share] * 3] for share in (0.5, 0.5, 1)]
 
 
-@pytest.mark.processes
 def test_launch_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(run_job, preloaded):
     job = run_job(
         train_and_lose_workers, 3, 1, args={"deaths": {"1": 4, "0": 7}}, uses=[wait_for_snapshot], python=preloaded,
@@ -280,7 +281,6 @@ def test_launch_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(
     assert job.output.count("restarting the job") == 2 and REMEDY not in job.output
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("lost", [0, 1])
 def test_launch_replaces_a_worker_of_a_machine_if_the_servers_hold_the_model(run_job, preloaded, lost):
     job = run_job(
@@ -294,7 +294,6 @@ def test_launch_replaces_a_worker_of_a_machine_if_the_servers_hold_the_model(run
     assert "restarting the job" not in job.output
 
 
-@pytest.mark.processes
 def test_ray_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(tmp_path, monkeypatch, preloaded):
     """Threads stand for Ray, which starts a worker again whenever it fails."""
     settings = {"CHECKPOINT_DIR": tmp_path / "saved", "CHECKPOINT_EVERY": 3, "MIN_WORKERS": 3, "KERNELS": "numpy"}

@@ -15,6 +15,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def sgd(parameters):
     return torch.optim.SGD(parameters, 0.1, momentum=0.9)

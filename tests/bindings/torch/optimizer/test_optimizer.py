@@ -13,6 +13,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def sgd(parameters: Any, lr: float = 0.1) -> Any:
     return torch.optim.SGD(parameters, lr, momentum=0.9)

@@ -8,6 +8,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from kvstore.bindings.torch.communication.staging import pack
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("width", "layers"), [(768, 3), (720, 8), (2560, 5), (4096, 9)])
 def test_a_few_blocks_hold_a_transformers_gradients_with_little_waste(width, layers):

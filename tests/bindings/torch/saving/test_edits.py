@@ -27,6 +27,8 @@ from kvstore.bindings.torch import (  # noqa: E402
     broadcast_parameters,
 )
 
+pytestmark = pytest.mark.slow
+
 BINDINGS = ("LocalSteps", "delayed", "DistributedOptimizer", "Trainer", "servers")
 RATE = 0.02
 

@@ -8,6 +8,8 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 tell_on_entering = wait_for = None  # of the prelude that every worker's script begins with
 
 
@@ -44,7 +46,6 @@ def train_and_lose_a_worker():
     return [adam.param_groups[0]["lr"], known]
 
 
-@pytest.mark.processes
 def test_a_replacement_continues_the_schedule_with_a_checkpoints_optimizer(run_job, preloaded):
     options = ["--max-restarts", "1", "--checkpoint-every", "2"]
     with run_job.start(train_and_lose_a_worker, uses=[wait_for_snapshot], options=options, python=preloaded) as job:

@@ -14,6 +14,8 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 VERSION_2 = Path(__file__).parents[3] / "kvstore/old_files/golden/registered/version2.ckpt"
 
 

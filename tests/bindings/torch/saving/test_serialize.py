@@ -24,6 +24,8 @@ from torch.testing._internal.two_tensor import TwoTensor  # noqa: E402
 from kvstore.bindings.torch.checkpoint.registered import NamedTensors  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import deserialize, deserialize_into, serialize  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 GOLDEN = Path(__file__).parents[3] / "kvstore/old_files/golden/registered"
 ONE, TWO = torch.ones(2), torch.full((2,), 2.0)
 VERSION_2 = {"state": {0: {"step": torch.tensor(3)}}, "betas": (0.5, [None, True]), "milestones": Counter([3, 7])}

@@ -15,6 +15,8 @@ from tests.bindings.torch.saving.test_one_step import EVERY, SCHEDULES, Script, 
 from tests.kvstore.conftest import wait_for_snapshot
 from tests.launched import GRADKV, Commands
 
+pytestmark = pytest.mark.slow
+
 NEVER = 1000
 SCRIPT = str(Path(__file__).with_name("stopped.py"))
 
@@ -110,7 +112,6 @@ def test_a_store_that_pushes_in_every_step_takes_a_checkpoint_for_any_worker(mak
     assert latest_whole(tmp_path).read().arrays["w"]["value"].tolist() == [-4] * 4
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(
     ("kind", "processes", "waits_at", "resumes_at"),
     [("every-step", 2, 7, 8), ("replicas", 4, 10, 10)],

@@ -14,6 +14,8 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+pytestmark = pytest.mark.slow
+
 tell: Any = None
 wait_for: Any = None  # of the prelude that every worker's script begins with
 
@@ -110,7 +112,6 @@ def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
     assert "rank 0 resumes" not in caplog.text
 
 
-@pytest.mark.processes
 def test_a_job_that_loses_a_server_and_then_a_worker_ends_bit_for_bit(
     make_job: Any, run_job: Any, preloaded: list[str]
 ) -> None:

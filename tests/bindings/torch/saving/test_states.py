@@ -20,6 +20,8 @@ from kvstore.bindings.torch import (  # noqa: E402
 )
 from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def stepped(rule: Any, *sizes: int, **params: Any) -> Any:
     """An optimizer of two groups that has made a step."""

@@ -4,6 +4,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 FOLDER = RANK = None  # the prelude of every worker's script sets them
 
 

@@ -17,6 +17,8 @@ from torch.utils.checkpoint import checkpoint  # noqa: E402
 from kvstore.bindings.torch import DistributedOptimizer, ServerEmbedding, ServerEmbeddingBag, Trainer  # noqa: E402
 from tests.kvstore.conftest import wait_for_snapshot  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 IDS = torch.randint(12, (8, 4, 3), generator=torch.Generator().manual_seed(0))
 ALL = torch.arange(12)
 EPSILON = 1e-3

@@ -11,6 +11,8 @@ from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer, Trainer  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 IDS = torch.randint(30, (6, 4, 3), generator=torch.Generator().manual_seed(0))
 """Six batches of four bags; the table's last ten rows are never touched."""
 

@@ -16,6 +16,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     caught: Any = None
     tell: Any = None

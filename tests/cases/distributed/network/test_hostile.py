@@ -188,6 +188,7 @@ def train_beside_strangers() -> Any:
     return [refused, exact, len(values)]
 
 
+@pytest.mark.slow
 def test_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, tmp_path: Path) -> None:
     marker, seed = tmp_path / "executed", random.randrange(1 << 16)
     with run_job.start(train_beside_strangers, workers=2, servers=2, env=ENV, options=NO_PAGE) as job:
@@ -225,6 +226,7 @@ def test_nothing_that_arrives_is_executed_and_the_job_goes_on(run_job: Any, tmp_
     assert not marker.exists(), f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_the_port_for_remote_workers_stands_the_same(run_job: Any, tmp_path: Path) -> None:
     messages = hostile_messages("", tmp_path / "executed", seed=1)
     messages += [[bytes(Wire().encode(JoinHeartbeat(run=1, code=-9, leaves=leaves))[0])] for leaves in (False, True)]
@@ -267,6 +269,7 @@ input()
 """
 
 
+@pytest.mark.slow
 def test_a_flood_that_has_all_arrived_before_any_of_it_is_read_takes_little_memory() -> None:
     """The worst that a busy machine can do to the two tests above. This bound leaves them 5 MB for the job itself."""
     messages = flood(hostile_messages("job", Path("/" + "x" * 80), seed=1))  # most frames then have 120 bytes
@@ -296,6 +299,7 @@ def crafted_file(name: str, marker: Path) -> bytes:
     return file.getvalue() or code
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can become another user")
 def test_with_the_port_alone_another_user_can_neither_ask_nor_end_anything(run_job: Any) -> None:
     with run_job.start(train_beside_strangers, workers=1, servers=1, env=ENV, options=NO_PAGE) as job:

@@ -52,6 +52,7 @@ def tell_rank() -> Any:
         return kv.rank
 
 
+@pytest.mark.slow
 def test_the_rank_is_the_given_id_whatever_the_order(by_hand: Any) -> None:
     seed = random.randrange(1 << 16)
     order = list(range(4))
@@ -77,6 +78,7 @@ def stay() -> Any:
         return kv.rank
 
 
+@pytest.mark.slow
 def test_who_does_not_fit_is_refused_and_the_job_goes_on(by_hand: Any) -> None:
     by_hand.scheduler(2, 1, env=ENV)
     by_hand.server(0)
@@ -117,6 +119,7 @@ def try_to_join_and_stay() -> Any:
     return kv.rank
 
 
+@pytest.mark.slow
 def test_create_says_who_is_missing_and_times_out(by_hand: Any) -> None:
     by_hand.scheduler(2, 2, env=ENV)
     by_hand.server(1)
@@ -161,6 +164,7 @@ def test_a_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) 
     assert raised.value.address == "no-such-host.invalid" and time.monotonic() - began < SOON
 
 
+@pytest.mark.slow
 def test_check_tells_what_is_reachable(
     by_hand: Any, end_of: Callable[..., tuple[int, str, float]], closed_port: Callable[[str], int]
 ) -> None:
@@ -196,6 +200,7 @@ def plain(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
     yield monkeypatch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["worker", "server", "scheduler", "nonsense"])
 def test_import_never_blocks(role: str) -> None:
     environment = {**os.environ, "DMLC_ROLE": role, "DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": "x"}
@@ -252,6 +257,7 @@ def attributes(name: str) -> Any:
             return [kv.type, kv.rank, kv.num_workers, type(error).__name__]
 
 
+@pytest.mark.slow
 def test_rank_workers_and_type_are_right_on_all_stores(run_job: Any) -> None:
     assert [attributes(name) for name in ("local", "device")] == [
         [name, 0, 1, "ParameterError"] for name in ("local", "device")

@@ -16,7 +16,10 @@ if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     wait_for: Any = None
 
 SIZE = 4_000_000
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names"),
+]
 
 
 def rounds(size: int) -> list[int]:

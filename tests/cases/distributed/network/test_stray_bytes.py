@@ -20,6 +20,8 @@ from kvstore.config import Config
 from kvstore.network.zmq import ZmqTransport
 from tests.cases.conftest import PATIENCE
 
+pytestmark = pytest.mark.slow
+
 
 def tls_hello():
     written = ssl.MemoryBIO()

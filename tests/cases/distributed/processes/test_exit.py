@@ -10,8 +10,11 @@ import time
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     caught: Any = None

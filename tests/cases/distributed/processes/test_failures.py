@@ -16,6 +16,8 @@ import pytest
 import kvstore
 from kvstore.checkpoint.format import read_checkpoint
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from pathlib import Path
 

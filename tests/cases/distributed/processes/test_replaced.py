@@ -12,6 +12,8 @@ import pytest
 
 import kvstore
 
+pytestmark = pytest.mark.slow
+
 
 def train_60_steps(dies: int) -> list[Any]:
     """One worker dies after step 25. At step 35 the others wait until its replacement has entered the rounds."""

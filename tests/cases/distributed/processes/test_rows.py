@@ -7,8 +7,11 @@ from __future__ import annotations
 import os
 
 import numpy as np
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 
 def train_a_table(rounds, store="dist_sync", dies=False):

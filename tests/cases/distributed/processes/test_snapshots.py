@@ -7,8 +7,11 @@ from typing import Any
 
 import numpy as np
 import psutil
+import pytest
 
 import kvstore
+
+pytestmark = pytest.mark.slow
 
 tell: Any = None
 wait_for: Any = None  # of the prelude that every worker's script begins with

@@ -32,6 +32,7 @@ print(sum(dense.max_bits.stats.cache_hits.values()))
 """
 
 
+@pytest.mark.slow
 def test_a_second_process_compiles_nothing_though_installation_and_home_are_read_only(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     environment.pop("NUMBA_CACHE_DIR", None)

@@ -35,6 +35,7 @@ def same_bits(a: Any, b: Any) -> bool:
     return bool(a.dtype == b.dtype and a.tobytes() == b.tobytes())
 
 
+@pytest.mark.slow
 def test_largest_magnitude(twin_of: Load, rng: np.random.Generator) -> None:
     for kernels in (reference, twin_of("dense")):
         for n in (*LENGTHS, 16384 + 17):
@@ -74,6 +75,7 @@ def test_small_floats_are_those_of_other_libraries(kind: Format, rng: np.random.
     assert same_bits(codes, expected.view(kind.dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_small_floats_of_twins(twin_of: Load, kind: Format, rng: np.random.Generator) -> None:
     twin = twin_of("dense")
@@ -95,6 +97,7 @@ def test_small_floats_of_twins(twin_of: Load, kind: Format, rng: np.random.Gener
             assert np.isfinite(out).all()
 
 
+@pytest.mark.slow
 def test_integers_of_twins(twin_of: Load, rng: np.random.Generator) -> None:
     twin = twin_of("dense")
     for n in LENGTHS:
@@ -114,6 +117,7 @@ def test_integers_of_twins(twin_of: Load, rng: np.random.Generator) -> None:
             assert np.isfinite(out).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("means", [1, 2])
 def test_signs_of_twins(twin_of: Load, means: int, rng: np.random.Generator) -> None:
     twin = twin_of("dense")

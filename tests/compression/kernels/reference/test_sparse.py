@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+import pytest
 
 from kvstore.compression.codecs.sparse import scatter_add
 from kvstore.compression.kernels.reference import sparse as reference
@@ -22,6 +23,7 @@ def arrays(rng: np.random.Generator, n: int) -> list[Any]:
     return [kind.astype(np.float32) for kind in kinds]
 
 
+@pytest.mark.slow
 def test_selection_is_exact_and_ties_go_to_the_lowest_index(twin_of: Load, rng: np.random.Generator) -> None:
     twin = twin_of("sparse")
     for n in LENGTHS:

@@ -19,6 +19,8 @@ from kvstore.errors import ArrayError, CheckpointError, ConfigError, KeyNotIniti
 from kvstore.local.store import LocalStore
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer, OptimizerParams, make_spec
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 SHAPES: dict[Any, Any] = {"w": ((70, 3), np.float32), "h": ((100,), ml_dtypes.bfloat16), 7: ((), np.float64)}
 

@@ -15,6 +15,8 @@ from kvstore.distributed.store import DistStore
 from kvstore.errors import CheckpointError
 from kvstore.store import KVStore
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 CODECS: list[dict[str, object]] = [
     {"type": "ef21", "ratio": 0.1},

@@ -11,6 +11,8 @@ from kvstore.checkpoint.registry import Entry
 from kvstore.errors import CheckpointError, OperationTimeoutError, PeerLeftError, PeerLostError
 from kvstore.values.machine_sum import MachineSum
 
+pytestmark = pytest.mark.slow
+
 
 def train(kv, codec="2bit"):
     kv.set_optimizer("sgd", learning_rate=0.1)

@@ -16,6 +16,8 @@ from kvstore.errors import CheckpointError, ConfigError
 from kvstore.launchers.resume import find_starting_point
 from tests.kvstore.conftest import wait_for_snapshot
 
+pytestmark = pytest.mark.slow
+
 
 def begin(kv, optimizer=True):
     if optimizer:

@@ -70,6 +70,7 @@ def kept(state):
     return sorted((file.round, file.rank) for folder in state.iterdir() for file in worker_files_in(folder))
 
 
+@pytest.mark.slow
 def test_two_workers_of_a_machine_resume_from_their_own_files(start, state, caplog):
     start(3, {1, 2}).parallel(lambda store: train(store, 13))
     assert kept(state) == [(4, 1), (4, 2), (5, 1), (5, 2), (6, 1), (6, 2)]
@@ -80,18 +81,21 @@ def test_two_workers_of_a_machine_resume_from_their_own_files(start, state, capl
     assert list(state.iterdir()) == [folder] and kept(state) == [(7, 1), (7, 2), (8, 1), (8, 2), (9, 1), (9, 2)]
 
 
+@pytest.mark.slow
 def test_the_job_chooses_the_round(start, tmp_path):
     start(2, {1}).parallel(lambda store: train(store, 13))
     latest_whole(tmp_path / "saved").part(0).unlink()
     assert start(2, {1}).parallel(lambda store: train(store, 0))[1] == (10, [1, 10])
 
 
+@pytest.mark.slow
 def test_a_worker_finds_its_state_under_another_rank(start, caplog):
     start(4, {2, 3}).parallel(lambda store: train(store, 5))
     assert start(3, {1, 2}).parallel(lambda store: train(store, 0)) == [(4, [0, 4]), (4, [3, 4]), (4, [2, 4])]
     assert caplog.text.count("loads the state that this machine has saved") == 1
 
 
+@pytest.mark.slow
 def test_a_new_training_in_the_emptied_directory_gets_no_old_state(start, tmp_path):
     start(2, {1}).parallel(lambda store: train(store, 5))
     for file in (tmp_path / "saved").iterdir():
@@ -110,6 +114,7 @@ def join(job, rank):
     return job.stores[-1]
 
 
+@pytest.mark.slow
 def test_a_joiner_inherits_from_a_worker_of_its_machine_that_has_gone(start):
     job = start(4, {1}, max_workers=4, initial_workers=2, min_workers=1)
     job.parallel(lambda store: train(store, 5))
@@ -119,6 +124,7 @@ def test_a_joiner_inherits_from_a_worker_of_its_machine_that_has_gone(start):
     assert own_state(join(job, 3)) == [1, 4]
 
 
+@pytest.mark.slow
 def test_a_worker_that_returns_after_the_job_has_resumed_finds_its_state(start):
     start(3, {1}, max_workers=3, initial_workers=2, min_workers=1).parallel(lambda store: train(store, 5))
     job = start(3, (), max_workers=3, initial_workers=1, min_workers=1)
@@ -126,6 +132,7 @@ def test_a_worker_that_returns_after_the_job_has_resumed_finds_its_state(start):
     assert own_state(join(job, 2)) == [1, 4]
 
 
+@pytest.mark.slow
 def test_an_unwritable_disk_is_one_warning(start, state, caplog, tmp_path):
     state.touch()
     start(2, {1}).parallel(lambda store: train(store, 9))
@@ -194,7 +201,7 @@ if end == 5:
 """
 
 
-@pytest.mark.processes
+@pytest.mark.slow
 def test_join_keeps_the_state_until_the_training_has_finished(tmp_path, state):
     def run(code):
         with Commands() as commands:

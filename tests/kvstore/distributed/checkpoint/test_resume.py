@@ -13,6 +13,8 @@ from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, latest_wh
 from kvstore.errors import ArrayError, CheckpointError
 from tests.kvstore.conftest import wait_for_snapshot
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 
 

@@ -16,6 +16,8 @@ from kvstore.network.wire import frame_bytes
 from kvstore.server.shard.assignments import Assignments
 from kvstore.server.shard.shard import Shard
 
+pytestmark = pytest.mark.slow
+
 SIZE = 4096  # four chunks
 BYTES = 4 * SIZE
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("compression", [None, "2bit"])
 @pytest.mark.parametrize(("seeds", "expected", "warnings"), [((0, 0), False, 1), ((0, 1), False, 0), ((0, 0), True, 0)])

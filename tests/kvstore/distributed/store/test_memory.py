@@ -15,6 +15,8 @@ from kvstore.distributed.calls import Calls
 from kvstore.errors import OperationTimeoutError
 from kvstore.runtime.handle import Handle
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 SIZE = 1_500_000
 ONES = np.ones(SIZE, np.float32)

@@ -17,6 +17,8 @@ from kvstore.distributed.store import DistStore
 from kvstore.errors import KVStoreError, NonFiniteError
 from kvstore.shared_types import Failure
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 Array = np.ndarray[Any, Any]
 TWO_BIT = {"type": "2bit", "threshold": "1"}

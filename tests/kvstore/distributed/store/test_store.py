@@ -27,6 +27,8 @@ from kvstore.errors import (
 )
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer, OptimizerParams
 
+pytestmark = pytest.mark.slow
+
 MakeJob = Callable[..., Any]
 
 

@@ -16,7 +16,7 @@ from kvstore.network.tunnel.gateway import MAX_HANDSHAKES
 from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
 from tests.kvstore.network.proxy import Proxy
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 SECRET = "a secret of the job"
 PATIENCE = 60.0
 DATA = random.Random(0).randbytes(8_000_000)

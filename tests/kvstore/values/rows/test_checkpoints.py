@@ -73,6 +73,7 @@ def written(make_job, tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["saved.ckpt", "periodic"])
 def test_a_job_with_other_servers_loads_or_resumes_a_checkpoint(make_job, written, tmp_path, name):
     path = written / name
@@ -97,6 +98,7 @@ def test_a_local_store_creates_the_keys_of_a_version_3_file(tmp_path, name):
     assert column(kv.pull("own")) == [-0.859375, -0.453125, 0.171875]
 
 
+@pytest.mark.slow
 def test_a_resumed_table_keeps_its_own_optimizer_even_if_the_script_omits_it(make_job, tmp_path):
     local = kvstore.create("local")
     local.init("e", ones())
@@ -111,6 +113,7 @@ def test_a_resumed_table_keeps_its_own_optimizer_even_if_the_script_omits_it(mak
     assert column(kv.pushpull("e", rows(ROUNDS[2]))) == {0: -0.6875}
 
 
+@pytest.mark.slow
 def test_an_existing_key_keeps_its_storage_type_and_optimizer_states_load_alone(kv, tmp_path):
     other = kvstore.create("local")
     other.init({"a": ones(), "b": ones().values})
@@ -149,6 +152,7 @@ def test_a_frozen_table_does_not_see_later_rounds(lazy):
         np.testing.assert_equal({name: np.asarray(array) for name, array in frozen.items()}, expected)
 
 
+@pytest.mark.slow
 def test_no_step_holds_a_second_copy_of_a_table(make_job, tmp_path, monkeypatch):
     """The servers run in this process, so the peak covers them too. Their tables exist before it is measured."""
     monkeypatch.setattr("kvstore.values.streamed.PIECE", 1 << 16)

@@ -9,6 +9,8 @@ import kvstore
 from kvstore import ArrayError, ConfigError, NotSupportedError, ParameterError, RowSparse, SeededTable
 from tests.kvstore.values.rows.tables import column, counting, ones, rows
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_requested_row_is_returned_once_and_a_dense_out_keeps_its_other_rows(kv):
     kv.init({"t": counting(), "e": rows({2: 5})})
@@ -179,7 +181,6 @@ def test_an_updater_gets_the_dense_sum():
     assert column(kv.pushpull("e", rows({1: 3}))) == {0: 2, 1: 5, 2: 2}
 
 
-@pytest.mark.slow
 def test_torch_coo_tensors_are_row_sparse_values():
     torch = pytest.importorskip("torch")
     kv = kvstore.create("local")

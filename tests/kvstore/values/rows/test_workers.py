@@ -10,6 +10,8 @@ from kvstore import ConfigError, MismatchError, NonFiniteError, RowSparse, Seede
 from kvstore.optimizer.spec import OPTIMIZERS, Optimizer
 from tests.kvstore.values.rows.tables import column, counting, ones, rows
 
+pytestmark = pytest.mark.slow
+
 PUSHES = [(4, 1), (1, 2), (4, 3)], {1: -2, 5: 8}
 
 

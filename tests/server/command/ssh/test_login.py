@@ -5,6 +5,8 @@ import subprocess
 import sys
 from dataclasses import replace
 
+import pytest
+
 from kvstore.network.messages import JoinHeartbeat
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.remote_workers import RemoteWorkers
@@ -25,6 +27,7 @@ def effective(login, tmp_path, **arguments):
     return dict(line.split(" ", 1) for line in printed.splitlines())
 
 
+@pytest.mark.slow
 def test_ssh_keeps_the_users_configuration_except_where_it_would_break_the_job(tmp_path):
     options = effective(LOGIN, tmp_path)
     expected = {
@@ -35,17 +38,20 @@ def test_ssh_keeps_the_users_configuration_except_where_it_would_break_the_job(t
     assert {name: options.get(name) for name in expected} == expected
 
 
+@pytest.mark.slow
 def test_without_forwarding_ssh_may_use_a_master_but_starts_none(tmp_path):
     options = effective(replace(LOGIN, forwards=False), tmp_path, may_prompt=True)
     names = ("remoteforward", "controlpath", "controlmaster", "batchmode")
     assert [options.get(name) for name in names] == [None, "/absent", "false", "no"]
 
 
+@pytest.mark.slow
 def test_options_in_the_ssh_command_take_precedence(tmp_path):
     login = replace(LOGIN, ssh=("ssh", "-o", "ServerAliveInterval=99"))
     assert effective(login, tmp_path)["serveraliveinterval"] == "99"
 
 
+@pytest.mark.slow
 def test_the_script_takes_paths_literally_except_for_the_home_directory(tmp_path):
     name = "it's a $dir\n\\ *"
     (tmp_path / name).mkdir()

@@ -25,7 +25,7 @@ from tests.server.command.stop.jobs import (
     until,
 )
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 LAUNCH = [*GRADKV, "launch", "-n", "2", "--dashboard", "off"]
 
 

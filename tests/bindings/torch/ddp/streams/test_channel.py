@@ -18,6 +18,8 @@ from kvstore.bindings.torch.ddp.streams import channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.mailbox import Mailbox  # noqa: E402
 from tests.bindings.torch.ddp.test_all_reduce import AUTO, Ranks, drawn, same  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Distant(Ranks):
     def __init__(self, count, params=AUTO, timeout=60):

@@ -17,7 +17,7 @@ from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
 
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 TIMEOUT = timedelta(seconds=60)
 
 

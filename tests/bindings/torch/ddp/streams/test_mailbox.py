@@ -11,6 +11,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from kvstore.bindings.torch.ddp.streams.mailbox import Mailbox
 
+pytestmark = pytest.mark.slow
+
 
 def framed(tag, data):
     return struct.pack("<QQ", tag, len(data)) + data

@@ -19,6 +19,8 @@ from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
 from kvstore.bindings.torch.ddp.streams.channel import StreamChannel  # noqa: E402
 from kvstore.errors import MismatchError, PeerLostError  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def distant():
