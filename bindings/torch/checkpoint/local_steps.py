@@ -168,8 +168,7 @@ class CheckpointWriter(_Participant):
             discard([new_own, new_outer])
 
     def _stage(self, own: Path, outer: Path) -> None:
-        with self._link.call():
-            own_id = self._save_worker_state(outer)
+        own_id = self._link.run(lambda worker: self._save_worker_state(worker, outer))
         checkpoint_id = self._replica.run_on_all_ranks(lambda: own_id)[self._layout.worker_position]
         self._own.save = self._replica.leader_value(new_save())
         for name, stateful in self._objects.items():
@@ -179,11 +178,8 @@ class CheckpointWriter(_Participant):
                         self._own.registered[name] = serialize(states)
         self._replica.run_on_all_ranks(partial(self._write_own_file, own, outer, checkpoint_id))
 
-    def _save_worker_state(self, outer: Path) -> str | None:
+    def _save_worker_state(self, worker: Worker, outer: Path) -> str:
         """Write the outer file in replica 0, add the worker's state to `_own`, and return the checkpoint's id."""
-        worker = self._worker
-        if worker is None:
-            return None
         progress = worker.progress()
         self._own = worker.kvstore.checkpoints.save_servers(outer)
         self._own.registered[PROGRESS] = serialize(progress)
@@ -261,7 +257,8 @@ class CheckpointReader(_Participant):
         for name in self._objects:
             self._restore_object(name)
         self._run_on_all_replicas(self._restore_excluded)
-        self._run_on_all_replicas(self._restore_worker)  # all wait for the slowest download, and not in a collective
+        # All wait for the slowest download, and not in a collective.
+        self._run_on_all_replicas(lambda: self._link.run(self._restore_worker))
         if self._chosen_save is not None:
             retention = self._retentions[self._directory.absolute()] = Retention([self._chosen_save])
             retention.note_outcome(self._chosen_save, is_complete=not self._fallback_reason)
@@ -430,17 +427,14 @@ class CheckpointReader(_Participant):
                 self._layout.rank, next(iter(self._parameters.excluded)), file,
             )  # fmt: skip
 
-    def _restore_worker(self) -> None:
+    def _restore_worker(self, worker: Worker) -> None:
         """Load the servers' state, and then the worker's weights and step count."""
-        with self._link.call() as worker:
-            if worker is None:
-                return
-            store, retired = worker.kvstore, worker.release_keys()
-            needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
-            progress = self._own.registered.pop(PROGRESS)
-            store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
-            store.user_state = self._metadata.user_state
-            worker.restore(deserialize(progress, str(self._directory)))
+        store, retired = worker.kvstore, worker.release_keys()
+        needed = {key for key in store.stats()["keys"] if key not in retired and not str(key).startswith(BROADCAST)}
+        progress = self._own.registered.pop(PROGRESS)
+        store.load(OuterFile(self._outer_file, self._metadata.outer_summary, self._own, needed, retired))
+        store.user_state = self._metadata.user_state
+        worker.restore(deserialize(progress, str(self._directory)))
 
 
 def _make_directory(directory: Path) -> None:

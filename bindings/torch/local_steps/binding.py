@@ -284,12 +284,10 @@ class LocalSteps:
 
         A worker that has joined a running job gets None.
         """
+        values = self._link.run(lambda worker: worker.kvstore.group.all_gather(value, topic))
         first = None
-        with self._link.call() as worker:
-            if worker is not None:
-                values = worker.kvstore.group.all_gather(value, topic)
-                if not values.is_late:
-                    first = values[values.root]
+        if values is not None and not values.is_late:
+            first = values[values.root]
         return self._layout.replica.leader_value(first)
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
@@ -399,9 +397,7 @@ class LocalSteps:
             part.settings["len(loader)"] = str(data.size)
             part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
         compare_in(self._layout.replica, Subject.DATA, part, member="this replica's rank")
-        with self._link.call() as worker:
-            if worker is not None:
-                worker.description.compare(Subject.DATA, part)
+        self._link.run(lambda worker: worker.description.compare(Subject.DATA, part))
 
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
@@ -488,9 +484,7 @@ class LocalSteps:
         """
         if self._link.is_closed:
             return
-        with self._link.call() as worker:
-            if worker is not None:
-                worker.close()
+        self._link.run(Worker.close)
         self._link.close()
         self._optimizers.close()
         self.schedules.close()
@@ -612,9 +606,7 @@ class LocalSteps:
         self._after_load()
 
     def _after_load(self) -> None:
-        with self._link.call() as worker:  # also gives the followers the loaded weights
-            if worker is not None:
-                self._link.edits.after_load()
+        self._link.run(lambda _: self._link.edits.after_load())  # also gives the followers the loaded weights
         self._after_new_weights()
         self._steps.after_load()
         self._unwanted_resume = False

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import cast
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -22,6 +22,8 @@ from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
+
+T = TypeVar("T")
 
 
 class _Outcome(msgspec.Struct):
@@ -114,6 +116,13 @@ class WorkerLink:
         failure = self._share_outcome(None)
         if failure is not None:
             raise failure.to_error()
+
+    def run(self, action: Callable[[Worker], T]) -> T | None:
+        """Make a `call` in which the worker does `action`, and return its result. A follower gets None."""
+        with self.call() as worker:
+            if worker is None:
+                return None
+            return action(worker)
 
     def check_open(self) -> None:
         if self.is_closed:

@@ -156,9 +156,8 @@ class ReplicaSteps:
             copies = [tensor for tensor in copies if not is_sharded(tensor)]  # such as FSDP2's `ignored_params`
         if not copies:
             return
-        with self._link.call() as worker:
-            if worker is not None:
-                self._link.edits.detect()  # weights that only the leader has loaded are broadcast, not averaged
+        # Weights that only the leader has loaded are broadcast, not averaged.
+        self._link.run(lambda _: self._link.edits.detect())
         if not self._layout.replica.average_differing(copies):
             return
         if self._link.process_edits is not None:

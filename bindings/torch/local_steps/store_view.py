@@ -98,14 +98,11 @@ class StoreView:
         if self._layout.job_per_shard:
             self._save_shard(path)
             return
-        with self._link.call():
-            if not self._layout.is_follower:
-                self._store.save(path)
+        self._link.run(lambda worker: worker.kvstore.save(path))
 
     def load(self, path: str | PathLike[str]) -> None:
         """As `KVStore.load`."""
-        with self._link.call():
-            self._load_as_worker(path)
+        self._link.run(lambda _: self._load_as_worker(path))
         self._after_load()
 
     def __getattr__(self, name: str) -> Any:
@@ -130,8 +127,6 @@ class StoreView:
 
     def _load_as_worker(self, path: str | PathLike[str]) -> None:
         layout = self._layout
-        if layout.is_follower:
-            return
         if layout.has_followers and saved_by_more(fspath(path), layout.processes - 1):
             raise CheckpointError(
                 f"{fspath(path)} was saved by a job in which each of the {layout.processes} processes was a worker. "
