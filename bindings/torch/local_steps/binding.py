@@ -439,14 +439,30 @@ class LocalSteps:
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
-        is_round = self._link.syncs_next
+        link = self._link
+        is_round = link.syncs_next
         self._copies.count_step(is_round)
         self._round_check.before_step()
-        if is_round:
-            with self._copies.in_train_mode(), self._writing_weights():
-                self._steps.step()
-        else:
-            self._steps.step()
+        with contextlib.ExitStack() as stack:
+            if is_round:
+                stack.enter_context(self._copies.in_train_mode())
+                stack.enter_context(self._writing_weights())
+            self._steps.count_step()
+            steps_before = link.steps
+            is_round = link.syncs_next  # counting the first step refreshes the worker's status
+            self._steps.collective_watch.step(is_round)
+            self.schedules.before_local_step(is_round)
+            if is_round:
+                with self._steps.round(steps_before + 1) as worker:
+                    if worker is not None:
+                        link.edits.before_round()
+                        self._steps.synchronize(worker)
+            else:
+                with link.call(between_rounds=True) as worker:
+                    if worker is not None:
+                        link.edits.report_loaded_shards()
+                        worker.step()
+            self.schedules.after_local_step(steps_before, is_round)
         self._round_check.after_step()
 
     def finish(self) -> None:

@@ -47,39 +47,21 @@ class ReplicaSteps:
         self._parameters = parameters
         self._optimizers = optimizers
         self._checkpoints = checkpoints
-        self._watch = CollectiveWatch(layout.near_ranks)
+        self.collective_watch = CollectiveWatch(layout.near_ranks)
         self._has_stepped = False
         self._warned_of_averaging = False
 
-    def step(self) -> None:
-        link = self._link
+    def count_step(self) -> None:
         self.steps_taken += 1
         if self.samples is not None:
             self.samples.count_step()
         if not self._has_stepped:
             self._before_first_step()
-        if link.process_edits is not None:
-            link.process_edits.count_local_step()
-        steps_before = link.steps
-        is_round = link.syncs_next
-        self._watch.step(is_round)
-        self.schedules.before_local_step(is_round)
-
-        if is_round:
-            with self._round(steps_before + 1) as worker:
-                if worker is not None:
-                    link.edits.before_round()
-                    with self._synchronizing(worker):
-                        worker.step()
-        else:
-            with link.call(between_rounds=True) as worker:
-                if worker is not None:
-                    link.edits.report_loaded_shards()
-                    worker.step()
-        self.schedules.after_local_step(steps_before, is_round)
+        if self._link.process_edits is not None:
+            self._link.process_edits.count_local_step()
 
     def finish(self) -> None:
-        with self._round(self._link.steps) as worker:
+        with self.round(self._link.steps) as worker:
             if worker is not None:
                 self._link.edits.detect()
                 worker.finish(partial(self._idle_step, worker))
@@ -93,11 +75,10 @@ class ReplicaSteps:
         if self.samples is not None:
             self.samples.after_load()
 
-    @contextmanager
-    def _synchronizing(self, worker: Worker) -> Iterator[None]:
-        """Enclose a step of the worker that begins or ends a round."""
+    def synchronize(self, worker: Worker) -> None:
+        """Take a step of the worker that begins or ends a round."""
         writes = worker.writes_next
-        yield
+        worker.step()
         self._link.edits.after_round(writes)
         worker.settle_checkpoint()
 
@@ -105,8 +86,7 @@ class ReplicaSteps:
         """Within `finish`, count a step that only other workers have trained."""
         if worker.syncs_next:
             self._link.edits.before_idle_round()
-            with self._synchronizing(worker):
-                worker.step()
+            self.synchronize(worker)
         else:
             worker.step()
 
@@ -125,7 +105,7 @@ class ReplicaSteps:
                     warn_if_elastic(worker.kvstore)
 
     @contextmanager
-    def _round(self, step: int) -> Iterator[Worker | None]:
+    def round(self, step: int) -> Iterator[Worker | None]:
         """`WorkerLink.call`, with the part that every process of the replica has in a round."""
         began = time.monotonic()
         times_left_out = self._link.status.times_left_out
