@@ -16,21 +16,20 @@ from msgspec import Meta
 from kvstore.bindings.torch.checkpoint.local_steps import PATTERN
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.communication.store import Compression, Store
-from kvstore.bindings.torch.description.data import summarize_samples
-from kvstore.bindings.torch.description.job import JobDescription, accepts_mismatch
+from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.data.batches import Batches
 from kvstore.bindings.torch.local_steps.data.samples import Samples
 from kvstore.bindings.torch.local_steps.data.shared_loader import (
-    Data,
     DataSettings,
     SharedLoader,
     check_loader,
     check_schedulers,
 )
-from kvstore.bindings.torch.local_steps.data.stream import Stream, StreamSamples
+from kvstore.bindings.torch.local_steps.data.start import compare_data, start_sharing
+from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
 from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
 from kvstore.bindings.torch.local_steps.link import WorkerLink
@@ -47,12 +46,10 @@ from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.named import Names
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, ParameterError
-from kvstore.group.description import Part, Subject, compare_in
+from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.overlap import longest_delay
-from kvstore.local_steps.sampling.piggyback import data_settings
-from kvstore.local_steps.sampling.plan import Planner
 from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval, check_delay, sync_interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
@@ -377,7 +374,7 @@ class LocalSteps:
         data, per_batch = check_loader(loader, settings, self._has_deadline)
         self._layout.replica.check_settings("share_data", {"epochs": settings.epochs, "steps": settings.steps})
         per_step = per_batch * settings.accumulation_steps
-        self._compare_data(loader, data)
+        compare_data(self._layout.replica, self._link, loader, data)
         size = data.size if isinstance(data, Batches) else data
         samples = self.share_samples(size, settings.seed, per_step, settings)
         shared = SharedLoader(loader, data, settings, samples, self._link)
@@ -386,44 +383,12 @@ class LocalSteps:
             self.schedules.drive(one, shared.position_in(settings.steps_of(loader)))
         return shared
 
-    def _compare_data(self, loader: DataLoader[Any], data: Data) -> None:
-        part = Part(accepts=accepts_mismatch())
-        if isinstance(data, Stream):  # reading it could take minutes, to fill a shuffle buffer
-            part.settings = {name: str(value) for name, value in data_settings(data.size, data.seed).items()}
-        else:
-            part.settings = {"len(dataset)": str(len(loader.dataset))}
-            part.samples = summarize_samples(loader)
-        if isinstance(data, Batches):
-            part.settings["len(loader)"] = str(data.size)
-            part.settings["checksum of the batches (by batch size, drop_last and seed)"] = str(data.checksum)
-        compare_in(self._layout.replica, Subject.DATA, part, member="this replica's rank")
-        self._link.run(lambda worker: worker.description.compare(Subject.DATA, part))
-
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
     ) -> Samples:
         """Let the rounds divide a stream, or so many samples. Scripts use `share_data` or `ElasticSampler`."""
-        stream = None
-        if isinstance(size, Stream):
-            stream = size
-            size, seed = stream.size, stream.seed
         replica = self._layout.replica
-        replica.check_settings("ElasticSampler", data_settings(size, seed) | {"samples_per_step": per_step})
-        ledger = None
-        with self._link.call() as worker:
-            if worker is not None and replica.position == 0:
-                worker.share_samples(size, seed)
-                ledger = worker.ledger
-                if ledger is not None and settings is not None:
-                    planner = Planner(
-                        settings.epochs, settings.steps, worker.schedule.first_length, bool(self._balance)
-                    )
-                    ledger.step = worker.steps
-                    ledger.start_planning(planner, per_step * replica.size * planner.period)
-        if stream is not None:
-            self._steps.samples = StreamSamples(replica, self._link, ledger, per_step, stream)
-        else:
-            self._steps.samples = Samples(replica, self._link, ledger, per_step)
+        self._steps.samples = start_sharing(replica, self._link, size, seed, per_step, settings, bool(self._balance))
         return self._steps.samples
 
     def step(self) -> None:

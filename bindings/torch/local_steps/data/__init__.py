@@ -2,6 +2,7 @@
 
 | file | job |
 |---|---|
+| `start` | compares the processes' data, and lets the rounds divide it |
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `batches` | lists the batches of a sampler that does more than shuffle |
