@@ -10,6 +10,8 @@ import pytest
 from tests.resume.jobs import RELEASES, cases, needs_process_group, train_in_process_group, train_in_threads
 from tests.resume.trainings import Case
 
+pytestmark = pytest.mark.slow
+
 CURRENT = "current"
 PACKAGES = {"store": "numpy", "array": "numpy", "huggingface": "transformers"}
 PACKAGES |= {name: name for name in ("accelerate", "lightning")}
@@ -53,7 +55,6 @@ def run_process_group(binding, root, python):
     return None
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize(("version", "case"), ALL, ids=str)
 def test_a_resumed_run_ends_with_the_weights_of_the_uninterrupted_run(version, case, root, request):
     package = PACKAGES.get(case.binding.partition("_")[0], "torch")

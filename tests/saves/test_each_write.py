@@ -13,6 +13,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 from tests.launched import run_ranks
 from tests.saves import ways
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make_job"]
 
 IN_THREADS = {

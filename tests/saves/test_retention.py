@@ -20,6 +20,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from tests.saves.ways import Replicas
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make_job"]
 
 FILES = [f"local_steps.{owner}.0.safetensors" for owner in (0, 1, "outer")]

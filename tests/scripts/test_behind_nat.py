@@ -10,6 +10,8 @@ from scripts.bench.network import FIRST, Link, Network, execute, inside, made, t
 from tests.launched import GRADKV, TOKEN, Commands
 from tests.scripts.test_network import needs_root
 
+pytestmark = pytest.mark.slow
+
 PORT = 9091
 LINK = Link(up=20, down=100, rtt=0.04, loss=0.005, congestion="cubic")
 PROGRAM = """
@@ -29,7 +31,6 @@ with kvstore.create("dist_sync") as kv:
 
 
 @needs_root
-@pytest.mark.processes
 @pytest.mark.parametrize("moves", [False, True], ids=["steady", "the joiner's address changes"])
 def test_a_job_behind_two_routers_needs_one_port_and_loses_no_worker(moves):
     network = Network(f"nat-test{os.getpid()}", 2, LINK, nat={0: PORT, 1: None})

@@ -35,7 +35,7 @@ def hosts() -> Iterator[chaos.Hosts]:
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 def test_the_connections_of_a_host_that_is_reset_end(hosts: chaos.Hosts) -> None:
     with socket.create_server((hosts.network.address(0), 0)) as server:
         with inside(hosts.network.host(1)):
@@ -47,7 +47,7 @@ def test_the_connections_of_a_host_that_is_reset_end(hosts: chaos.Hosts) -> None
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 def test_a_job_starts_again_when_the_link_of_a_server_stays_silent(
     hosts: chaos.Hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

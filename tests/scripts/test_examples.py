@@ -16,6 +16,8 @@ from safetensors.numpy import load_file, save_file
 
 from tests.launched import ROOT, run, run_program
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = sorted(path.name for path in (ROOT / "scripts" / "examples").iterdir() if path.suffix == ".py")
 SMALL = {
     "lstm.py": ["--epochs", "2", "--warm", "1", "--steps", "4"],
@@ -130,7 +132,6 @@ def test_finetune_refuses_bad_input(arguments: list[str], message: str, preloade
     assert not (tmp_path / "finetuned").exists()
 
 
-@pytest.mark.slow  # the quick tests run without the frameworks
 def test_finetune_reads_a_text_rightly_or_names_its_encoding() -> None:
     need_hugging_face()
     from scripts.examples.finetune import decode
@@ -146,7 +147,6 @@ def test_finetune_reads_a_text_rightly_or_names_its_encoding() -> None:
         decode(b"text", "windows")
 
 
-@pytest.mark.slow
 def test_every_binding_trains_as_well_as_one_process(preloaded: list[str]) -> None:
     """Uncompressed, the weights are the same; compressed, the accuracy is within 2 points."""
     options = ["--seeds", "5", "--epochs", "20", *(f"--python={word}" for word in preloaded)]

@@ -168,6 +168,7 @@ def test_saved_results_are_extended_and_reported_but_never_mixed(tmp_path):
     assert "cannot read" in CliRunner().invoke(main, ["--report", "--out", str(tmp_path / "none")]).output
 
 
+@pytest.mark.slow
 @needs_root
 def test_a_failed_worker_is_reported_and_nothing_stays():
     network = Network(f"finetune-test{os.getpid()}", 2)

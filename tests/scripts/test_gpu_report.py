@@ -13,7 +13,7 @@ from tests.compression.conftest import cuda_files_on_host
 from tests.simulator import pretend_cupy
 
 __all__ = ["cuda_files_on_host"]
-pytestmark = pytest.mark.processes
+pytestmark = pytest.mark.slow
 GOOD = "def test_good(): pass\n"
 SKIPPED = "def test_skipped(): pytest.skip('no CuPy')\n"
 BAD = "def test_bad(): raise ValueError('wrong bits')\n"

@@ -42,7 +42,7 @@ def test_every_worker_has_its_host_and_a_link_of_its_rate() -> None:
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 def test_what_cannot_be_made_is_told_and_removed() -> None:
     with pytest.raises(KVStoreError, match="no-such-link"), made(Broken(NAME, 1)):
         pass
@@ -62,7 +62,7 @@ def connect(stack: ExitStack, namespace: str, address: str, port: int, timeout: 
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.parametrize("rtt", [0.0, 0.2])
 def test_hosts_reach_the_hub_and_each_other_and_nothing_stays(rtt: float) -> None:
     network, namespace = Network(NAME, 2, Link(rtt=rtt)), Path("/proc/thread-self/ns/net").readlink()
@@ -80,7 +80,7 @@ def test_hosts_reach_the_hub_and_each_other_and_nothing_stays(rtt: float) -> Non
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.parametrize("nat", [{}, {1: None}])
 def test_a_profile_has_its_rates_and_the_tcp_of_a_stock_linux(nat: dict[int, None]) -> None:
     network, settings = Network(NAME, 2, PROFILES["home"], nat), Path("/proc/sys/net/ipv4")
@@ -99,7 +99,7 @@ def test_a_profile_has_its_rates_and_the_tcp_of_a_stock_linux(nat: dict[int, Non
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 def test_a_link_loses_its_share_of_packets_and_keeps_their_order() -> None:
     network = Network(NAME, 2, Link(rtt=0.01, loss=0.25))
     with made(network), ExitStack() as stack:
@@ -120,7 +120,7 @@ def test_a_link_loses_its_share_of_packets_and_keeps_their_order() -> None:
 
 
 @needs_root
-@pytest.mark.processes
+@pytest.mark.slow
 def test_a_router_forwards_one_port_without_hairpin_and_can_change_its_address() -> None:
     network = Network(NAME, 2, Link(rtt=0.01), nat={0: 80, 1: None})
     with made(network), ExitStack() as stack:

@@ -7,6 +7,8 @@ import pytest
 from tests.launched import run
 from tests.scripts.test_network import needs_root
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("torch")
 
 

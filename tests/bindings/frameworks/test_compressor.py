@@ -14,6 +14,8 @@ from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
 from kvstore.bindings.torch import codec_hook  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import save_states  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 TOPK = {"type": "topk", "ratio": 0.01}
 
 

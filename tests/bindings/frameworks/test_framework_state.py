@@ -16,6 +16,7 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(not (find_spec("peft") and find_spec("lightning")), reason="scripts/test installs them"),
     pytest.mark.filterwarnings("ignore"),
 ]

@@ -9,6 +9,8 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 
 from tests.bindings.torch.ddp.one_port import run_machines
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("one_port_job.py")
 
 

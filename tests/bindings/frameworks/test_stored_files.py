@@ -14,6 +14,8 @@ from kvstore.bindings.frameworks.replica_state import ReplicaState  # noqa: E402
 from kvstore.bindings.torch.checkpoint.random_state import set_global_state  # noqa: E402
 from kvstore.bindings.torch.checkpoint.serialize import load_states  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 STORED = Path(__file__).with_name("stored")
 
 

@@ -11,6 +11,8 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.compat.torch_files import load_pickled  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def saved(state):
     torch.save(state, file := io.BytesIO())

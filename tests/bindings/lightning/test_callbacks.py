@@ -8,7 +8,10 @@ import pytest
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.launched import run, run_ranks
 
-pytestmark = pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone"),
+]
 COMPRESSION, LOCAL_STEPS, ONE_PROCESS = (
     Path(__file__).with_name(f"{name}_job.py") for name in ("compression", "local_steps", "one_process")
 )

@@ -10,7 +10,7 @@ import pytest
 from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 
 pytestmark = [
-    pytest.mark.processes,
+    pytest.mark.slow,
     pytest.mark.skipif(not find_spec("lightning"), reason="pip install '.[lightning]' in a clone"),
 ]
 SCRIPT = str(Path(__file__).with_name("machine.py"))

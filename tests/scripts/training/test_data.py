@@ -20,6 +20,7 @@ def _write_idx(path: Path, array: np.ndarray[tuple[int, ...], np.dtype[np.uint8]
     path.write_bytes(gzip.compress(header + array.tobytes()))
 
 
+@pytest.mark.slow
 def test_digits_are_split_by_seed() -> None:
     digits = pytest.importorskip("sklearn.datasets").load_digits()
     images = load_images("digits", 3)

@@ -87,6 +87,7 @@ def test_ends_well_if_the_accuracies_are_close(
     assert f"{100 * compressed - 95:+.2f} percentage points" in " ".join((err if code else out).split())
 
 
+@pytest.mark.slow
 def test_compression_costs_less_than_two_points(trained: Run) -> None:
     assert trained.code == 0, trained.err
     assert trained.accuracy("raw") > 95
@@ -94,6 +95,7 @@ def test_compression_costs_less_than_two_points(trained: Run) -> None:
     assert len(trained.results["raw"]["accuracies"][0]) == EPOCHS
 
 
+@pytest.mark.slow
 def test_counts_every_byte_of_both_workers(trained: Run) -> None:
     raw = 4 * sum(PARAMETERS.values())
     figures, compressed = trained.results["raw"], trained.results["compressed"]
@@ -107,6 +109,7 @@ def test_counts_every_byte_of_both_workers(trained: Run) -> None:
         assert 0.9 * most < transferred[-1] / (2 * ROUNDS * EPOCHS) <= most, "less where rows are all zeros"
 
 
+@pytest.mark.slow
 def test_shows_progress_table_and_figure(trained: Run) -> None:
     for heading in ("test accuracy", "sent", "received", "seconds"):
         assert heading in trained.out
@@ -125,6 +128,7 @@ def test_shows_progress_table_and_figure(trained: Run) -> None:
     assert max(len(line) for line in trained.out.splitlines() if not line.startswith("Figure")) <= 80
 
 
+@pytest.mark.slow
 def test_other_sizes_of_the_job(tmp_path: Path) -> None:
     """A lost residual or a wrong shard shows in the bytes; a too large threshold is a failure with a clear line."""
     ended = _run(
@@ -136,6 +140,7 @@ def test_other_sizes_of_the_job(tmp_path: Path) -> None:
     assert "1 worker, 1 server.\n1 epoch, 2 seeds." in ended.out
 
 
+@pytest.mark.slow
 def test_gossip_and_servers_over_slow_links(tmp_path: Path) -> None:
     """Both as real jobs; a gossip round sends about one element in C."""
     ended = _run(tmp_path, "--gossip", "-n", "2", "-s", "1", "--epochs", "2", timeout=100)

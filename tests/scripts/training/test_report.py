@@ -74,6 +74,7 @@ def test_results_are_plain_data() -> None:
     assert data["raw"]["accuracies"] == [[97, 97], [98, 98]] and data["raw"]["pushed_bytes"] == [8e6, 1.6e7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [1, 3])
 def test_figure_names_its_axes_and_curves(tmp_path: Path, seeds: int) -> None:
     pytest.importorskip("matplotlib")

@@ -8,7 +8,10 @@ from kvstore.checkpoint.periodic import latest_whole, resume_text
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
-pytestmark = pytest.mark.skipif(not find_spec("accelerate"), reason="pip install '.[huggingface]' in a clone")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("accelerate"), reason="pip install '.[huggingface]' in a clone"),
+]
 
 
 class Script:

@@ -18,7 +18,10 @@ from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 ALONE = SimpleNamespace(world_size=1)
-pytestmark = pytest.mark.skipif(not find_spec("transformers"), reason="pip install '.[huggingface]' in a clone")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("transformers"), reason="pip install '.[huggingface]' in a clone"),
+]
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.bindings.torch.local_steps.test_sharded import launch, results
 from tests.launched import run_ranks
 
+pytestmark = pytest.mark.slow
+
 JOB = Path(__file__).with_name("fsdp_job.py")
 LAUNCHED_JOB = Path(__file__).with_name("fsdp_launched_job.py")
 

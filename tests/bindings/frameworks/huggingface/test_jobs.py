@@ -13,7 +13,10 @@ from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.docs.markdown import python_blocks
 from tests.launched import ROOT, free_port, run, run_program, run_ranks
 
-pytestmark = pytest.mark.skipif(not find_spec("peft"), reason="pip install '.[huggingface]' in a clone")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("peft"), reason="pip install '.[huggingface]' in a clone"),
+]
 
 TRAINER, ACCELERATE, SHARED_DATA, LAUNCH = (
     Path(__file__).with_name(f"{name}_job.py") for name in ("trainer", "accelerate", "shared_data", "launch")

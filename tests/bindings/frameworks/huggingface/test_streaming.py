@@ -8,7 +8,7 @@ import pytest
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.launched import run_ranks
 
-pytestmark = pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("trl"), reason="pip install trl")]
 
 JOB = Path(__file__).with_name("stream_job.py")
 
