@@ -18,6 +18,7 @@ import msgspec
 
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.shared_types import Limits, OnStale, Role
+from kvstore.torch_internals import timeout_of
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
 from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, wrong_parameter
 
@@ -289,10 +290,10 @@ def _process_group_timeout() -> float | None:
     dist = sys.modules.get("torch.distributed")
     if not (dist and dist.is_available() and dist.is_initialized()):
         return None
-    group = dist.group.WORLD
-    options = (getattr(group._get_backend(device), "options", None) for device in group._device_types)
-    timeouts = [getattr(found, "_timeout", timedelta()).total_seconds() for found in options]
-    return min(max(timeouts, default=0.0), LONGEST) or None
+    timeout = timeout_of(dist.group.WORLD)
+    if not timeout:
+        return None
+    return min(timeout.total_seconds(), LONGEST)
 
 
 def role_in(environment: Mapping[str, str]) -> str:

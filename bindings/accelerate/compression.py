@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel.distributed import _find_tensors
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.compressor import Compressor
-from kvstore.bindings.frameworks.patches import Patches, require
-from kvstore.bindings.frameworks.wrappers import uncompiled
+from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.torch.ddp.job import Job
 from kvstore.bindings.torch.ddp.job_data import shard_loader
+from kvstore.bindings.torch.internals import at_end_of_pass, tensors_in, uncompiled
 from kvstore.errors import NotSupportedError
 
 
@@ -31,14 +30,7 @@ def stand_in_for_ddp(patches: Patches, accelerator: Any, model: nn.Module, compr
     wrapper: Any = uncompiled(model)
     if compressor.needs_after_backward:
         wrapper = _DdpStandIn(patches, model, compressor)
-    trained = uncompiled(model)
-
-    @contextlib.contextmanager
-    def no_sync(method: Callable[..., Any], model: nn.Module) -> Iterator[None]:
-        with method(model), wrapper.no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
-            yield
-
-    patches.wrap(accelerator, "no_sync", no_sync)
+    internals.extend_no_sync(patches, accelerator, model, wrapper)
 
 
 class _DdpStandIn:
@@ -54,12 +46,12 @@ class _DdpStandIn:
         self._is_accumulating = False
         self._has_new_gradients = False
 
-        @torch._disable_dynamo  # type: ignore[untyped-decorator]
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
             if module is model and torch.is_grad_enabled():  # a copy of the model has these hooks too
                 compressor.before_forward()
 
-        @torch._disable_dynamo  # type: ignore[untyped-decorator]
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
         def after_forward(module: nn.Module, _: Any, output: Any) -> None:
             if module is model and torch.is_grad_enabled() and not self._is_accumulating:
                 self._watch(output)
@@ -79,7 +71,7 @@ class _DdpStandIn:
             self._is_accumulating = before
 
     def _watch(self, output: Any) -> None:
-        tensors = list(_find_tensors(output))
+        tensors = tensors_in(output)
         if not tensors:
             raise NotSupportedError(
                 f"on a machine of one process, gradient compression follows the tensors that the model returns, but "
@@ -93,7 +85,7 @@ class _DdpStandIn:
         self._has_new_gradients = True
 
     def _begin_backward(self, _: Tensor) -> None:
-        torch.autograd.Variable._execution_engine.queue_callback(self._end_backward)
+        at_end_of_pass(self._end_backward)
 
     def _end_backward(self) -> None:
         if self._has_new_gradients:  # not after `autograd.grad`, and once for several outputs
@@ -116,20 +108,3 @@ def prepare_shard(job: Job, accelerator: Any, loader: Any, seed: int) -> Any:
     )
     internals.prepared(accelerator).loaders.append(prepared)
     return prepared
-
-
-def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, scheduler: Any) -> None:
-    """Have a prepared scheduler take one step for each process of the job, instead of each of this machine."""
-    require("accelerate", scheduler, "split_batches", "step_with_optimizer", "scheduler")
-    if scheduler.split_batches or not scheduler.step_with_optimizer:  # it takes one step, or has been patched
-        return
-
-    def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        inner = scheduler.scheduler
-        for _ in range(processes if accelerator.sync_gradients else 1):
-            if hasattr(inner, "total_steps") and inner._step_count > inner.total_steps:  # OneCycleLR would raise
-                break
-            method(*args, **kwargs)
-
-    patches.set(scheduler, "split_batches", True)
-    patches.wrap(scheduler, "step", step)

@@ -42,9 +42,7 @@ class Extension:
 
     @classmethod
     def of(cls, accelerator: Any) -> Extension:
-        if "_gradkv" not in vars(accelerator):
-            accelerator._gradkv = cls(accelerator)
-        extension: Extension = accelerator._gradkv
+        extension: Extension = internals.attached_to(accelerator, cls)
         return extension
 
     def add(self, module: nn.Module, cycle: LifeCycle) -> None:

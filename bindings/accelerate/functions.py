@@ -11,7 +11,7 @@ from typing import Any
 from torch import nn
 
 from kvstore.bindings.accelerate import checks, internals
-from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp, step_for_all_processes
+from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
 from kvstore.bindings.accelerate.extension import Extension
 from kvstore.bindings.accelerate.shared_data import JobLoader, SingleProcessLoader, check_shared_data, unprepared
 from kvstore.bindings.accelerate.state import include_state
@@ -114,7 +114,7 @@ def share_data(accelerator: Any, loader: Any, seed: int = 0) -> Any:
         prepared.loaders.pop()
         prepared.loaders[prepared.loaders.index(loader)] = shard
     patches = Extension.of(accelerator).patches
-    follow_job = partial(step_for_all_processes, patches, accelerator, job.layout.world_size)
+    follow_job = partial(internals.step_for_all_processes, patches, accelerator, job.layout.world_size)
     for scheduler in prepared.schedulers:
         follow_job(scheduler)
     internals.after_prepare(patches, accelerator, "prepare_scheduler", follow_job)
@@ -177,8 +177,7 @@ def use_local_steps(
         internals.after_prepare(
             extension.patches, accelerator, "prepare_optimizer", lambda _: cycle.update_optimizers()
         )
-        if internals.uses_fsdp2(accelerator):
-            extension.patches.wrap(accelerator, "save_state", internals.save_first_replica)
+        internals.save_state_of_first_replica(extension.patches, accelerator)
         _warn_of_setup(internals.prepared(accelerator), module, cycle.local)
         cycle.register(internals.prepared(accelerator).optimizers)
         register_scheduler = partial(_register_scheduler, accelerator, cycle)

@@ -7,18 +7,22 @@
 | `load_state` | wrapped | its hook runs before the model is loaded |
 | `log`, `free_memory`, `prepare_optimizer`, `prepare_model`, `prepare_scheduler` | wrapped | they have no hook |
 | the prepared optimizer's `step` | wrapped | PyTorch's step hooks miss a step that the gradient scaler skips |
-| `ddp_handler` | replaced during `prepare_model` | `DistributedDataParallelKwargs` has no `init_sync` |
+| `no_sync` | wrapped | it does nothing in a single process |
+| `prepare_data_loader` | replaced while a Trainer makes its loader | the Trainer returns only the sharded loader |
+| a prepared scheduler's `step`, `split_batches`, `_step_count` | wrapped, set, read | it counts one machine's ranks |
+| `ddp_handler` | replaced in `prepare_model`; else a warning | `DistributedDataParallelKwargs` has no `init_sync` |
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
 | `gradient_state.active_dataloader`, its `rng_types` | read; cleared | each pass would begin with a broadcast |
 | the class `BatchSamplerShard` | recognized | a prepared loader keeps no reference to the original |
 | `state.parallelism_config`, `device_mesh` | set, in a Trainer | the accelerator exists before a callback is called |
-| PyTorch's `DefaultSavePlanner` | replaced during a save | accelerate takes no planner for sharded state dicts |
+| PyTorch's `DefaultSavePlanner` | replaced during `save_state` | accelerate takes no planner for sharded state dicts |
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,8 +32,15 @@ from weakref import WeakSet
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from kvstore.bindings.frameworks.patches import Patches, require, require_for_fsdp2
+from kvstore.bindings.frameworks.patches import (
+    Patches,
+    fall_back_to_broadcast,
+    first_missing,
+    require,
+    require_for_fsdp2,
+)
 from kvstore.bindings.torch.ddp.wrapping import synchronize, without_broadcast
+from kvstore.bindings.torch.internals import uncompiled
 
 _PREPARED = ("_models", "_optimizers", "_schedulers", "_dataloaders")
 _WRAPPED = ("load_state", "log", "free_memory", "prepare_optimizer", "prepare_model", "prepare_scheduler")
@@ -39,7 +50,7 @@ _WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
 
 def check(accelerator: Any) -> None:
     """Raise NotSupportedError if this version of accelerate lacks one of the members."""
-    require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "ddp_handler", "_custom_objects")
+    require("accelerate", accelerator, *_PREPARED, *_WRAPPED, "_custom_objects")
     require(
         "accelerate", sys.modules["accelerate"], "data_loader.DataLoaderDispatcher", "data_loader.BatchSamplerShard"
     )
@@ -76,6 +87,19 @@ def save_first_replica(save: Callable[..., Any], *args: Any, **kwargs: Any) -> A
         return save(*args, **kwargs)
 
 
+def save_state_of_first_replica(patches: Patches, accelerator: Any) -> None:
+    """Under FSDP2, keep `save_state` from mixing replicas that differ."""
+    if uses_fsdp2(accelerator):
+        patches.wrap(accelerator, "save_state", save_first_replica)
+
+
+def attached_to(accelerator: Any, create: Callable[[Any], Any]) -> Any:
+    """Return the one object of ours that lives as long as the accelerator. The first call creates it."""
+    if "_gradkv" not in vars(accelerator):
+        accelerator._gradkv = create(accelerator)
+    return accelerator._gradkv
+
+
 class Prepared(NamedTuple):
     """The objects that `accelerator.prepare` has returned so far."""
 
@@ -108,6 +132,13 @@ def stop_synchronizing_generators(patches: Patches, loader: Any) -> None:
     """Omit the broadcast with which a prepared loader begins each pass. Generators that are equal stay equal."""
     if getattr(loader, "rng_types", None) is not None:
         patches.set(loader, "rng_types", None)
+
+
+def unprepared_loader(accelerator: Any, make_loader: Callable[[], Any]) -> Any:
+    """Call a function that makes and prepares a loader, but keep accelerate from sharding it."""
+    with Patches() as patches:
+        patches.set(accelerator, "prepare_data_loader", lambda loader, **options: loader)
+        return make_loader()
 
 
 def unsharded_batch_sampler(loader: Any) -> Any:
@@ -165,6 +196,35 @@ def around_update(
     patches.wrap(optimizer, "step", step)
 
 
+def extend_no_sync(patches: Patches, accelerator: Any, model: nn.Module, wrapper: Any) -> None:
+    """Have `accelerator.no_sync(model)` enter `wrapper.no_sync()` too."""
+    trained = uncompiled(model)
+
+    @contextlib.contextmanager
+    def no_sync(method: Callable[..., Any], model: nn.Module) -> Iterator[None]:
+        with method(model), wrapper.no_sync() if uncompiled(model) is trained else contextlib.nullcontext():
+            yield
+
+    patches.wrap(accelerator, "no_sync", no_sync)
+
+
+def step_for_all_processes(patches: Patches, accelerator: Any, processes: int, scheduler: Any) -> None:
+    """Have a prepared scheduler take one step for each process of the job, instead of each of this machine."""
+    require("accelerate", scheduler, "split_batches", "step_with_optimizer", "scheduler")
+    if scheduler.split_batches or not scheduler.step_with_optimizer:  # it takes one step, or has been patched
+        return
+
+    def step(method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        inner = scheduler.scheduler
+        for _ in range(processes if accelerator.sync_gradients else 1):
+            if hasattr(inner, "total_steps") and inner._step_count > inner.total_steps:  # OneCycleLR would raise
+                break
+            method(*args, **kwargs)
+
+    patches.set(scheduler, "split_batches", True)
+    patches.wrap(scheduler, "step", step)
+
+
 def after_prepare(patches: Patches, accelerator: Any, name: str, callback: Callable[[Any], None]) -> None:
     """Call `callback` with each result of a method such as `prepare_model`, which `prepare` calls too."""
 
@@ -186,10 +246,12 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
         return
     _WITHOUT_BROADCAST.add(accelerator)
 
-    def prepare_model(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def prepare_model(method: Callable[..., Any], model: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if missing := _missing_for_handler(accelerator):
+            fall_back_to_broadcast("accelerate", missing, own_tensors(model))
+            return method(model, *args, **kwargs)
         # The handler is replaced only now, because scripts change or replace it until they train.
-        handler = accelerator.ddp_handler or sys.modules["accelerate"].DistributedDataParallelKwargs()
-        require("accelerate", handler, "to_kwargs", "register_comm_hook")
+        handler = _ddp_handler(accelerator)
         options = handler.to_kwargs()
 
         def after_wrapping(ddp: Any) -> None:
@@ -199,12 +261,22 @@ def replace_initial_broadcast(accelerator: Any, own_tensors: Callable[[nn.Module
         with Patches() as patches:
             stand_in = SimpleNamespace(to_kwargs=lambda: without_broadcast(options), register_comm_hook=after_wrapping)
             patches.set(accelerator, "ddp_handler", stand_in)
-            return method(*args, **kwargs)
+            return method(model, *args, **kwargs)
 
     Patches().wrap(accelerator, "prepare_model", prepare_model)
 
 
 def has_initial_broadcast(accelerator: Any) -> bool:
-    """Whether `prepare` has DDP broadcast the whole model."""
-    options = {} if accelerator.ddp_handler is None else accelerator.ddp_handler.to_kwargs()
-    return accelerator not in _WITHOUT_BROADCAST and "init_sync" not in options
+    """Whether `prepare` has DDP broadcast the whole model, which `replace_initial_broadcast` would avoid."""
+    if accelerator in _WITHOUT_BROADCAST or _missing_for_handler(accelerator):
+        return False
+    return "init_sync" not in _ddp_handler(accelerator).to_kwargs()
+
+
+def _ddp_handler(accelerator: Any) -> Any:
+    return accelerator.ddp_handler or sys.modules["accelerate"].DistributedDataParallelKwargs()
+
+
+def _missing_for_handler(accelerator: Any) -> str | None:
+    missing = first_missing(accelerator, "ddp_handler")
+    return missing or first_missing(_ddp_handler(accelerator), "to_kwargs", "register_comm_hook")

@@ -16,7 +16,7 @@ from torch import nn
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.ddp.connect import find_machines
-from kvstore.bindings.torch.model.sharding import parameter_groups
+from kvstore.bindings.torch.internals import parameter_groups
 from kvstore.errors import ConfigError
 
 log = logging.getLogger("kvstore")
@@ -34,7 +34,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
 
 def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None = None) -> None:
     """Raise ConfigError unless FSDP2 has replicated the model. Warn if a replica spans machines. All ranks call it."""
-    meshes = {group.mesh_info.mesh for group in parameter_groups(model)}
+    meshes = {group.mesh for group in parameter_groups(model)}
     if not meshes or accelerator.num_processes == 1 or worker_name():
         return
     machines = find_machines(None, accelerator.device)

@@ -19,7 +19,7 @@ from torch import nn
 
 from kvstore.bindings.frameworks.hook_files import HookFiles, read_hook_file
 from kvstore.bindings.frameworks.life_cycle import LifeCycle, Training
-from kvstore.bindings.frameworks.wrappers import sharding_of, uncompiled
+from kvstore.bindings.frameworks.wrappers import sharding_of
 from kvstore.bindings.torch.checkpoint.gather import gather_states
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Names, Patterns
@@ -31,8 +31,8 @@ from kvstore.bindings.torch.ddp.reducer import Reducer
 from kvstore.bindings.torch.description.job import accepts_mismatch
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
+from kvstore.bindings.torch.internals import comm_hook_name, parameter_groups, uncompiled
 from kvstore.bindings.torch.model.parameters import has_elements
-from kvstore.bindings.torch.model.sharding import parameter_groups
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError
@@ -98,7 +98,7 @@ class Compressor(LifeCycle):
             self._hook, self._shards = self._hook_ddp(model), 1
         elif groups := parameter_groups(model):
             self._hook = average_shards(model, None, self._compression_params, exempt=self._exempt)
-            self._shards = next(iter(groups)).mesh_info.shard_mesh_size
+            self._shards = groups[0].shards.size()
         elif is_alone and not sharding_of(model):
             self._hook, self._shards = codec_hook(self._compression_params, model=model, exempt=self._exempt), 1
             self._hook._stop_watching()
@@ -227,7 +227,7 @@ class Compressor(LifeCycle):
             log.warning("the checkpoint %s, so training resumes without its error feedback", problem)
 
     def _hook_ddp(self, ddp: nn.parallel.DistributedDataParallel) -> CodecHook:
-        if other := ddp._get_ddp_logging_data().get("comm_hook"):
+        if other := comm_hook_name(ddp):
             raise ConfigError(
                 f"DDP takes one communication hook, and this model already has {other!r}: remove that hook, or do not "
                 f"add gradient compression"

@@ -6,22 +6,36 @@ import contextlib
 import functools
 import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import MethodType
 from typing import Any
 
 from torch.torch_version import TorchVersion
 
 from kvstore.errors import NotSupportedError
+from kvstore.torch_internals import warn_of_missing
 
 
 def require(package: str, owner: Any, *members: str) -> None:
     """Raise NotSupportedError unless an object of this package has these members, which may be dotted paths."""
+    if missing := first_missing(owner, *members):
+        raise changed(package, missing)
+
+
+def first_missing(owner: Any, *members: str) -> str | None:
     for member in members:
         try:
             operator.attrgetter(member)(owner)
         except AttributeError:
-            raise changed(package, f"{type(owner).__name__}.{member}") from None
+            return f"{type(owner).__name__}.{member}"
+    return None
+
+
+def fall_back_to_broadcast(package: str, missing: str, own_tensors: Collection[int]) -> None:
+    """Warn once that the framework's broadcast stays. Raises NotSupportedError if it would overwrite `own_tensors`."""
+    if own_tensors:
+        raise changed(package, missing)
+    warn_of_missing(package, missing, "the whole model is broadcast, also to ranks that have it")
 
 
 def require_for_fsdp2(package: str, oldest: str, use: str = "FSDP2") -> None:

@@ -6,10 +6,7 @@ import sys
 
 from torch import nn
 
-
-def uncompiled(model: nn.Module) -> nn.Module:
-    """Return the module that `torch.compile` has wrapped, or else `model`. A wrapper that FSDP2 manages is kept."""
-    return model if hasattr(type(model), "reshard") else getattr(model, "_orig_mod", model)
+from kvstore.bindings.torch.internals import uncompiled
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 
 from kvstore.bindings.accelerate.checks import warn_of_dispatching
-from kvstore.bindings.frameworks.patches import view_of
-from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics
+from kvstore.bindings.huggingface.internals import TrainerRun, TrlMetrics, override_arguments, with_collectives
 from kvstore.bindings.huggingface.known_trainers import is_known
 from kvstore.bindings.huggingface.within_replica import COLLECTIVES, WithinReplica
 from kvstore.bindings.torch.local_steps.replica import Replica
@@ -47,7 +46,7 @@ class StepCollectives:
             # The model, its hooks and `compute_loss_func` run within the step too, and are the user's code. They can
             # reach only the real accelerator, so just the trainer's own methods get the narrowed one.
             collectives = {name: partial(self._narrowed_collective, name) for name in COLLECTIVES}
-            self._narrowed_trainer = view_of(trainer, accelerator=view_of(trainer.accelerator, **collectives))
+            self._narrowed_trainer = with_collectives(trainer, collectives)
         run.around_training_step(self._training_step)
         for name in COLLECTIVES:
             run.around_collective(name, partial(self._collective, name))
@@ -97,7 +96,7 @@ class DeferredCollectives:
         self._counts_tokens = False
         self._replica, self._trl = replica, TrlMetrics(run.trainer)
         self._step_collectives = StepCollectives(run, replica, gather_within_replica)
-        run.set(args, "average_tokens_across_devices", False)
+        override_arguments(run, run.trainer, average_tokens_across_devices=False)
         if args.include_num_input_tokens_seen not in ("no", False):
             self._counts_tokens = run.divert_token_count(self._add_tokens)
             if not self._counts_tokens:

@@ -11,12 +11,13 @@ import torch
 
 from kvstore.bindings.accelerate import checks
 from kvstore.bindings.accelerate.compression import prepare_shard, stand_in_for_ddp
+from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.mesh import choose_mesh
 from kvstore.bindings.frameworks.compressor import Compressor
 from kvstore.bindings.frameworks.life_cycle import Training
-from kvstore.bindings.frameworks.patches import Patches, require
+from kvstore.bindings.frameworks.patches import Patches
 from kvstore.bindings.huggingface.base import CommunicationCallback
-from kvstore.bindings.huggingface.internals import callbacks_of, optimizers_of
+from kvstore.bindings.huggingface.internals import TrainerRun, around_train_loader, callbacks_of, optimizers_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.bindings.torch.communication.store import Compression
 from kvstore.bindings.torch.ddp.buckets import Patterns
@@ -50,7 +51,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         choose_mesh(trainer.accelerator)
         if self._share_data and trainer not in _SHARDING_TRAINERS:
             _SHARDING_TRAINERS.add(trainer)
-            Patches().wrap(trainer, "get_train_dataloader", partial(_loader_of_job, trainer))
+            around_train_loader(Patches(), trainer, partial(_loader_of_job, trainer))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Register the hook, and load its state if the Trainer resumes.
@@ -88,7 +89,7 @@ class CompressionCallback(CommunicationCallback[Compressor]):
                 self._cycle.restore(run.resumed_from, state.global_step, strict=True)
             everyone = self._cycle.job_channel()
             if everyone is not None:
-                _count_tokens_of_job(run, trainer, everyone)
+                _count_tokens_of_job(run, everyone)
             self._extend(run)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
@@ -96,12 +97,13 @@ class CompressionCallback(CommunicationCallback[Compressor]):
         self._close()
 
 
-def _count_tokens_of_job(patches: Patches, trainer: Any, everyone: JobChannel) -> None:
+def _count_tokens_of_job(run: TrainerRun, everyone: JobChannel) -> None:
     """Extend `average_tokens_across_devices` from this machine to the job, so that all tokens have the same weight.
 
     The Trainer divides the loss by its machine's tokens, and multiplies it by its machine's processes. So it is given
     the number of tokens that the machine would have if the job's were spread evenly over all processes.
     """
+    trainer = run.trainer
     is_wanted = bool(trainer.args.average_tokens_across_devices)
     everyone.check_settings("CompressionCallback", {"average_tokens_across_devices": is_wanted})
     if not is_wanted:
@@ -116,8 +118,7 @@ def _count_tokens_of_job(patches: Patches, trainer: Any, everyone: JobChannel) -
         tokens_per_process = sum(shares.values()) / everyone.size
         return batches, torch.tensor(tokens_per_process * processes, dtype=torch.float32, device=trainer.args.device)
 
-    require("transformers", trainer, "get_batch_samples")
-    patches.wrap(trainer, "get_batch_samples", get_batch_samples)
+    run.around_batches_of_step(get_batch_samples)
 
 
 def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any:
@@ -126,8 +127,6 @@ def _loader_of_job(trainer: Any, get_train_dataloader: Callable[[], Any]) -> Any
     job = find_job() if is_wanted else None
     if job is None:
         return get_train_dataloader()
-    with Patches() as patches:
-        patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
-        loader = get_train_dataloader()
+    loader = unprepared_loader(trainer.accelerator, get_train_dataloader)
     seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
     return prepare_shard(job, trainer.accelerator, loader, seed)

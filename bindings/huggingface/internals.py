@@ -10,15 +10,19 @@
 | `_globalstep_last_logged`, `_initial_global_step` | moved, if they exist | losses are averaged over the steps since |
 | `log` | wrapped | `on_log` runs after the loggers |
 | `_track_num_input_tokens` | wrapped, if it exists; else a warning | it gathers from all machines in every step |
-| `training_step`, and the accelerator's collectives | wrapped | they take no process group |
+| `training_step`, and the accelerator's collectives, such as `gather` | wrapped | they take no process group |
 | TRL's `_metrics`, `_total_train_tokens` | replaced, if they exist | TRL logs them as values of the whole job |
 | `optimizer_dict` of a layer-wise optimizer | read, if it exists | nothing else lists the real optimizers |
 | `callback_handler` | read, and given a new scheduler | nothing else lists the callbacks |
 | its `on_step_begin` | wrapped | no callback is sure to run before the others |
 | `_initial_num_input_tokens_seen` | set | the throughput counts the tokens since |
 | `get_train_dataloader`, `_created_lr_scheduler` | wrapped and read, with `share_data` | no hook precedes the loader |
+| `get_batch_samples` | wrapped, for compression under `launch` | it counts the tokens of one machine |
+| `ignore_data_skip`, `max_steps`, `average_tokens_across_devices` | set for a run | the script makes the arguments |
+| the fields of `state`, and of stateful callbacks | set | the Trainer restores them only from its own checkpoints |
 
-`kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator.
+`kvstore.bindings.accelerate.internals` lists the same for the Trainer's accelerator. `known_trainers` names the
+private methods that a subclass may override, but uses none.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.bindings.accelerate.internals import save_first_replica, uses_fsdp2
-from kvstore.bindings.frameworks.patches import Patches, changed, require, require_for_fsdp2
+from kvstore.bindings.frameworks.patches import Patches, changed, require, require_for_fsdp2, view_of
 
 _MEMBERS = ("_get_output_dir", "_save_checkpoint", "log", "callback_handler.callbacks", "model_wrapped", "accelerator")
 _TRAIN_ARGUMENTS = ("resume_from_checkpoint", "trial")
@@ -86,7 +90,31 @@ def replace_scheduler(trainer: Any, steps: int) -> None:
     trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
 
 
-def restart_token_rate(trainer: Any) -> None:
+def around_train_loader(patches: Patches, trainer: Any, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
+    """Have the Trainer train on `wrapper(get_train_dataloader)`."""
+    patches.wrap(trainer, "get_train_dataloader", wrapper)
+
+
+def override_arguments(patches: Patches, trainer: Any, **arguments: Any) -> None:
+    for name, value in arguments.items():
+        patches.set(trainer.args, name, value)
+
+
+def with_collectives(trainer: Any, collectives: Mapping[str, Callable[..., Any]]) -> Any:
+    """Return a view of the Trainer whose accelerator has these methods. The Trainer itself is not changed."""
+    return view_of(trainer, accelerator=view_of(trainer.accelerator, **collectives))
+
+
+def restore_callback(callback: Any, attributes: Mapping[str, Any]) -> None:
+    for name, value in attributes.items():
+        setattr(callback, name, value)
+
+
+def restore_trainer_state(trainer: Any, fields: Mapping[str, Any]) -> None:
+    """Set the fields that this version of `TrainerState` has. The throughput counts the tokens from here."""
+    for name, value in fields.items():
+        if hasattr(trainer.state, name):
+            setattr(trainer.state, name, value)
     trainer._initial_num_input_tokens_seen = trainer.state.num_input_tokens_seen
 
 
@@ -193,6 +221,11 @@ class TrainerRun(Patches):
     def around_training_step(self, wrapper: Callable[..., Any]) -> None:
         """Turn the forward and backward pass of each batch into `wrapper(method, *args, **kwargs)`."""
         self._extend("training_step", wrapper)
+
+    def around_batches_of_step(self, wrapper: Callable[..., Any]) -> None:
+        """Have `wrapper(method, *args, **kwargs)` return the batches of each step, and their number of tokens."""
+        require("transformers", self.trainer, "get_batch_samples")
+        self.wrap(self.trainer, "get_batch_samples", wrapper)
 
     def around_event(self, name: str, wrapper: Callable[..., Any]) -> None:
         """Turn an event of all callbacks into `wrapper(method, *args, **kwargs)`, which returns the control."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, SequentialSampler
 
+from kvstore.bindings.accelerate.internals import unprepared_loader
 from kvstore.bindings.accelerate.shared_data import check_shared_data
 from kvstore.bindings.frameworks.local_training import LocalTraining
 from kvstore.bindings.frameworks.patches import Patches
@@ -43,8 +44,8 @@ class SharedData:
             _check_stretchable(trainer)
         self._completed_epochs = 0
         self._patches = Patches()
-        self._patches.wrap(trainer, "get_train_dataloader", self._replace_loader)
-        self._patches.set(args, "ignore_data_skip", True)  # the job knows the position in the data
+        internals.around_train_loader(self._patches, trainer, self._replace_loader)
+        internals.override_arguments(self._patches, trainer, ignore_data_skip=True)  # the job knows the position
 
     def __iter__(self) -> Iterator[Any]:
         return self.loader.batches()
@@ -100,16 +101,13 @@ class SharedData:
 
     def _replace_loader(self, get_train_dataloader: Callable[[], Any]) -> SharedData:
         trainer = self._trainer
-        with Patches() as patches:
-            # Otherwise accelerate would shard the loader over the process group.
-            patches.set(trainer.accelerator, "prepare_data_loader", lambda loader, **options: loader)
-            self._original = _with_its_batches(get_train_dataloader())
+        self._original = _with_its_batches(unprepared_loader(trainer.accelerator, get_train_dataloader))
         if self._epochs is not None:
             # Without a length the Trainer needs `max_steps`, and ends an epoch after so many. None is that long.
             longest = 1
             if isinstance(getattr(self._original, "dataset", None), Sized):
                 longest = 2 * math.ceil(self._epochs) * len(self._original) + 1
-            self._patches.set(trainer.args, "max_steps", longest)
+            internals.override_arguments(self._patches, trainer, max_steps=longest)
         return self
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.bindings.huggingface.internals import callbacks_of, restart_token_rate
+from kvstore.bindings.huggingface.internals import callbacks_of, restore_callback, restore_trainer_state
 
 log = logging.getLogger("kvstore")
 
@@ -40,14 +40,10 @@ def load_state(trainer: Any, parts: Mapping[str, Any]) -> None:
     """The callbacks keep their identity and the arguments that the script has given them."""
     state = trainer.state
     if "state" in parts:
-        for name, value in msgspec.msgpack.decode(parts["state"]).items():
-            if hasattr(state, name):
-                setattr(state, name, value)
-        restart_token_rate(trainer)
+        restore_trainer_state(trainer, msgspec.msgpack.decode(parts["state"]))
         _forget_missing_best(state)
     for name, callback in _stateful_callbacks(trainer).items():
-        for attribute, value in parts.get(name, {}).items():
-            setattr(callback, attribute, value)
+        restore_callback(callback, parts.get(name, {}))
     if trainer.accelerator.scaler is not None and parts.get("scaler"):
         trainer.accelerator.scaler.load_state_dict(parts["scaler"])
 

@@ -8,7 +8,7 @@
 | `_logger_connector.should_update_logs` | read | no hook says when Lightning logs |
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
 | `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
-| `_slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
+| `_signal_connector._slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
 | `fit_loop._should_accumulate` | read, on a machine with one device | no hook precedes unscaling and clipping |
 | `_data_connector._prepare_dataloader` | wrapped, to shard for compression | no hook changes the sampler |
 | `save_checkpoint` | wrapped | no hook runs before the weights are copied, nor for a save of weights only |
@@ -19,6 +19,11 @@
 | `_data_connector._prepare_dataloader` | wrapped | `use_distributed_sampler=False` would affect validation too |
 | `fit_loop._data_fetcher` | replaced | it reads ahead, or ends an epoch after a fixed number of batches |
 | `epoch_loop._num_ready_batches_reached` | wrapped | it also ends an epoch after that number |
+| the class `_DataLoaderIterDataFetcher` | recognized | nothing else says that `training_step` draws its batches |
+| `val_check_batch` | set | it is derived from the loader's length only once |
+| `callbacks` | replaced during a periodic checkpoint | a checkpoint cannot leave out one callback |
+
+Without the members that only avoid a broadcast, training goes on after a warning.
 """
 
 from __future__ import annotations
@@ -28,10 +33,11 @@ from collections.abc import Callable, Collection
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from kvstore.bindings.frameworks.patches import Patches, require
+from kvstore.bindings.frameworks.patches import Patches, changed, fall_back_to_broadcast, first_missing, require
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.wrapping import synchronize, synchronize_unwrapped, without_broadcast
+from kvstore.torch_internals import warn_of_missing
 
 _SLURM_HANDLER = "_slurm_sigusr_handler_fn"
 _OF_DDP = ("_ddp_comm_hook", "_layer_sync")
@@ -47,7 +53,6 @@ _OF_TRAINER = (
     "fit_loop.epoch_loop.manual_optimization.optim_step_progress",
     "_logger_connector.should_update_logs",
     "fit_loop.epoch_loop._batches_that_stepped",
-    "fit_loop.epoch_loop._broadcast_sigterm_tensor",
     f"_signal_connector.{_SLURM_HANDLER}",
 )
 _OF_CALLBACKS = {"Timer": "_interval", "ModelCheckpoint": "_train_time_interval"}
@@ -60,12 +65,16 @@ _WITHOUT_BROADCAST: WeakSet[Any] = WeakSet()
 
 def check(trainer: Any) -> None:
     """Raise NotSupportedError if this version of Lightning lacks one of the members."""
-    package = type(trainer.fit_loop).__module__.partition(".")[0]
+    package = _package(trainer)
     require(package, trainer, *_OF_TRAINER)
     if _is_ddp(trainer):
         require(package, trainer, *(f"strategy.{member}" for member in _OF_DDP))
     for callback in trainer.callbacks:
         require(package, callback, *(member for name, member in _OF_CALLBACKS.items() if is_instance(callback, name)))
+
+
+def _package(trainer: Any) -> str:
+    return type(trainer.fit_loop).__module__.partition(".")[0]
 
 
 def _is_ddp(trainer: Any) -> bool:
@@ -84,10 +93,12 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
     strategy = trainer.strategy
     if not _is_ddp(trainer) or strategy in _WITHOUT_BROADCAST:
         return
-    package = type(trainer.fit_loop).__module__.partition(".")[0]
     ddp_module = sys.modules[type(trainer.fit_loop).__module__.partition(".loops.")[0] + ".strategies.ddp"]
-    require(package, trainer, "strategy.configure_ddp", "strategy._ddp_kwargs")
-    require(package, ddp_module, "_sync_module_states")
+    missing = first_missing(strategy, "configure_ddp", "_ddp_kwargs")
+    missing = missing or first_missing(ddp_module, "_sync_module_states")
+    if missing:
+        fall_back_to_broadcast(_package(trainer), missing, own_tensors(trainer.lightning_module))
+        return
 
     def configure_ddp(method: Callable[[], None]) -> None:
         options = strategy._ddp_kwargs
@@ -112,13 +123,13 @@ def replace_initial_broadcast(trainer: Any, own_tensors: Callable[[Any], Collect
 
 def is_accumulating(trainer: Any) -> bool:
     """Whether DDP would leave the gradients of this batch unsynchronized."""
-    require(type(trainer.fit_loop).__module__.partition(".")[0], trainer, "fit_loop._should_accumulate")
+    require(_package(trainer), trainer, "fit_loop._should_accumulate")
     return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
 def wrap_loader_preparation(trainer: Any, wrapper: Callable[..., Any]) -> None:
     """Have `wrapper(prepare, loader, shuffle, mode)` add the distributed sampler, for as long as the Trainer lives."""
-    require(type(trainer.fit_loop).__module__.partition(".")[0], trainer, "_data_connector._prepare_dataloader")
+    require(_package(trainer), trainer, "_data_connector._prepare_dataloader")
     Patches().wrap(trainer._data_connector, "_prepare_dataloader", wrapper)
 
 
@@ -184,8 +195,23 @@ def before_collective_save(patches: Patches, trainer: Any, callback: Callable[[]
     patches.wrap(trainer, "save_checkpoint", save_checkpoint)
 
 
-def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool]) -> None:
-    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds."""
+def without_callback(callback: Any, function: Callable[..., Any], trainer: Any, *arguments: Any) -> Any:
+    """Return `function(trainer, *arguments)`, during which the Trainer does not have this callback."""
+    with Patches() as patches:
+        patches.set(trainer, "callbacks", [other for other in trainer.callbacks if other is not callback])
+        return function(trainer, *arguments)
+
+
+def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool], is_required: bool) -> None:
+    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds.
+
+    `is_required`: ranks take different numbers of batches, so the broadcast would hang instead of only taking time.
+    """
+    if missing := first_missing(trainer, "fit_loop.epoch_loop._broadcast_sigterm_tensor"):
+        if is_required:
+            raise changed(_package(trainer), missing)
+        warn_of_missing(_package(trainer), missing, "all machines may wait for each other before every batch")
+        return
     patches.wrap(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda method: condition() and method())
 
 
@@ -229,6 +255,11 @@ def replace_fetcher(patches: Patches, trainer: Any, fetcher: Any) -> None:
 def end_epoch(trainer: Any) -> None:
     """Make the current batch the last of its epoch."""
     trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+
+
+def validate_every(trainer: Any, batches: float | None) -> None:
+    """With infinity, Lightning validates after an epoch's last batch, whichever that is."""
+    trainer.val_check_batch = batches
 
 
 def forget_restart(trainer: Any) -> None:

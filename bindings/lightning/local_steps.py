@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -165,7 +165,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
-            self._patches, trainer, lambda: cycle.local.steps + 1 == cycle.local.next_round
+            self._patches,
+            trainer,
+            lambda: cycle.local.steps + 1 == cycle.local.next_round,
+            is_required=bool(cycle.uneven_settings) and cycle.local.group_spans_replicas,
         )
         return True
 
@@ -187,7 +190,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         if self._shares_data:
             shared_data.share(cycle, trainer, self._patches, batch_steps(trainer))
 
-        saved = cycle.include_framework_state(partial(self._without_this_callback, save_state, trainer))
+        # A periodic checkpoint has this callback's state already.
+        saved = cycle.include_framework_state(partial(internals.without_callback, self, save_state, trainer))
         if cycle.resumes_from_framework(None if loaded is None else str(trainer.ckpt_path)):
             step = own_step = trainer.global_step // batch_steps(trainer)
             if not local.group_spans_replicas:
@@ -203,7 +207,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                 local.schedules.adopt(positions)
         else:
             is_at_jobs_step = loaded is None and local.steps == 0
-            self._without_this_callback(load_state, trainer, saved)
+            internals.without_callback(self, load_state, trainer, saved)
 
         self._progress = JobProgress(trainer, local, cycle.loader)
         if self._shares_data or not is_at_jobs_step:
@@ -213,12 +217,6 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._progress.keep_lightnings_count()
             if cycle.uneven_settings:
                 self._progress.take_over()
-
-    def _without_this_callback(self, function: Callable[..., Any], trainer: Any, *arguments: Any) -> Any:
-        """A periodic checkpoint has this callback's state already."""
-        with Patches() as patches:
-            patches.set(trainer, "callbacks", [callback for callback in trainer.callbacks if callback is not self])
-            return function(trainer, *arguments)
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         super().on_train_batch_start(trainer, pl_module, batch, batch_idx)

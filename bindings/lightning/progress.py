@@ -74,11 +74,11 @@ class JobProgress:
             internals.set_epoch(trainer, self._epoch() - 1, is_in_epoch=True)
             internals.end_epoch(trainer)
             if trainer.check_val_every_n_epoch is not None and trainer.val_check_batch is not None:
-                trainer.val_check_batch = math.inf  # validate now, although Lightning has counted fewer batches
+                internals.validate_every(trainer, math.inf)  # now, although Lightning has counted fewer batches
 
     def before_epoch(self) -> None:
         if self._is_in_charge:
-            self._trainer.val_check_batch = self._val_check_batch
+            internals.validate_every(self._trainer, self._val_check_batch)
 
     def after_finish(self) -> None:
         """The last round may have moved the step too: under `balance`, or in a worker that came too late for it."""

@@ -86,7 +86,7 @@ def share(cycle: LocalTraining, trainer: Any, patches: Patches, batch_steps: int
     shared = cycle.share_data(loader, accumulation_steps=trainer.accumulate_grad_batches, **end)
     internals.replace_fetcher(patches, trainer, Fetcher(shared))
     if isinstance(trainer.val_check_interval, float):
-        trainer.val_check_batch = math.inf  # Lightning then validates after the last batch, whichever that is
+        internals.validate_every(trainer, math.inf)
     return shared
 
 

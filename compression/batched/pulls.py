@@ -18,6 +18,7 @@ from kvstore.compression.batched.slots import ReceivedContext, slot_params
 from kvstore.compression.codec import Params
 from kvstore.compression.codecs.balanced import BalancedParams, columns_of
 from kvstore.compression.copies import Difference
+from kvstore.torch_internals import for_each
 
 
 class Update(NamedTuple):
@@ -67,4 +68,4 @@ def _apply(run: list[Update]) -> None:
     if targets[0].dtype != torch.float32:  # finite values stay finite
         largest = torch.finfo(targets[0].dtype).max
         values = torch.where(values.isinf(), values, values.clamp(-largest, largest)).to(targets[0].dtype)
-    torch._foreach_copy_(targets, values.split([context.n for context in contexts]))
+    for_each("copy_", targets, values.split([context.n for context in contexts]))

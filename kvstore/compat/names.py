@@ -22,7 +22,7 @@ MODULES = {
     "kvstore.bindings.torch.local_steps.samples": "kvstore.bindings.torch.local_steps.data.samples",
     "kvstore.bindings.torch.local_steps.shared_loader": "kvstore.bindings.torch.local_steps.data.shared_loader",
     "kvstore.bindings.torch.local_steps.stream": "kvstore.bindings.torch.local_steps.data.stream",
-    "kvstore.bindings.torch.local_steps.stream_checks": "kvstore.bindings.torch.local_steps.data.stream_checks",
+    "kvstore.bindings.torch.local_steps.stream_checks": "kvstore.bindings.torch.local_steps.data.datasets_internals",
     "kvstore.bindings.torch.module": "kvstore.bindings.torch.mxnet_style.module",
     "kvstore.bindings.torch.muon": "kvstore.bindings.torch.communication.muon",
     "kvstore.bindings.torch.parameters": "kvstore.bindings.torch.model.parameters",

@@ -21,6 +21,7 @@ from kvstore.launchers.attempt import attempt_name
 from kvstore.launchers.machine import this_machine
 from kvstore.launchers.place import RETRY, SHARED, Job, Place, start_timeout, wait_for_scheduler
 from kvstore.launchers.torchrun import random_job
+from kvstore.torch_internals import new_groups_meet_in, store_of, timeout_of
 
 _LEAST_LEADER_TIMEOUT = timedelta(hours=6)
 _MEETINGS: Counter[str] = Counter()
@@ -43,11 +44,11 @@ class Rendezvous:
 
     def __init__(self, topic: str, value: Any, timeout: float | None = None) -> None:
         """Publish this process's value. Only a process's first meeting waits, and only for rank 0. Raises JoinError."""
-        from torch.distributed import PrefixStore, distributed_c10d, get_rank, get_world_size
+        from torch.distributed import PrefixStore, get_rank, get_world_size, group
 
         _MEETINGS[topic] += 1
         self._topic = topic
-        store = PrefixStore("gradkv/process_group", distributed_c10d._get_default_store())
+        store = PrefixStore("gradkv/process_group", store_of(group.WORLD))
         if not _ATTEMPT:
             timeout = start_timeout(read_config(os.environ, ())) if timeout is None else timeout
             _ATTEMPT.append(attempt_name(store, topic, get_rank(), get_world_size(), timeout))
@@ -84,30 +85,23 @@ def new_subgroups(ranks: Sequence[Sequence[int]], timeout: timedelta | None = No
     PyTorch names a group's keys in the store by the group's number. After a restart by torchrun, a rank that is early
     would read the address that a peer had before. So these groups get a store of this attempt. Raises JoinError.
     """
-    from torch.distributed import distributed_c10d, group, new_subgroups_by_enumeration
+    from torch.distributed import get_world_size, new_subgroups_by_enumeration
 
-    groups, world = distributed_c10d._world.pg_map, group.WORLD
-    before, config = groups[world], read_config(os.environ, ())
+    config = read_config(os.environ, ())
     seconds = max(start_timeout(config), config.peer_timeout or 0.0)  # rank 0 may be busy, as before any collective
     rendezvous = Rendezvous("new_subgroups", None, seconds)
     # Creating a group blocks in the store. Without `Store.clone`, rank 0 could then not answer a late rank.
-    rendezvous.values(range(world.size()), seconds)
-    groups[world] = before[0], rendezvous.store
-    try:
+    rendezvous.values(range(get_world_size()), seconds)
+    with new_groups_meet_in(rendezvous.store):
         return new_subgroups_by_enumeration([*map(list, ranks)], timeout or group_timeout(), backend)[0]
-    finally:
-        groups[world] = before
 
 
 def group_timeout(group: Any = None) -> timedelta:
     """Return the timeout that the user gave to a process group, by default to the default group."""
     from torch import distributed
 
-    group = group or distributed.group.WORLD
-    backends = [group._get_backend(device) for device in group._device_types]
-    options = [getattr(backend, "options", None) for backend in backends]  # some backends of third parties have none
-    timeouts: list[timedelta] = [each._timeout for each in options if each is not None]
-    return max(timeouts, default=distributed.default_pg_timeout)
+    default: timedelta = distributed.default_pg_timeout
+    return timeout_of(group or distributed.group.WORLD) or default
 
 
 def leader_timeout() -> timedelta:

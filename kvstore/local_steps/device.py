@@ -21,6 +21,7 @@ from kvstore.compression.codec import chunk_length
 from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
+from kvstore.torch_internals import for_each
 from kvstore.values.arrays import torch_tensor
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import NDArray
@@ -85,9 +86,9 @@ class DeviceWeights:
         for device in {tensor.device for tensor in sent.values()}:
             keys = [key for key, tensor in sent.items() if tensor.device == device]
             starts = [_beside(sent[key], origins[key]) for key in keys]
-            differences = torch._foreach_sub(starts, [sent[key] for key in keys])
+            differences = for_each("sub", starts, [sent[key] for key in keys])
             chunks = [one.reshape(-1).split(chunk_length(one.numel(), chunk_elements)) for one in differences]
-            (norms,) = to_host([torch.stack(torch._foreach_norm(list(chain(*chunks)), 2, torch.float32))])
+            (norms,) = to_host([torch.stack(for_each("norm", list(chain(*chunks)), dtype=torch.float32))])
             remaining = iter(norms.tolist())
             for key, difference, own_chunks in zip(keys, differences, chunks, strict=True):
                 gradients[key] = DevicePseudoGradient(difference, list(islice(remaining, len(own_chunks))))
@@ -101,10 +102,10 @@ class DeviceWeights:
         targets = list(weights.values())
         results = [global_weights[key] for key in weights]
         if sent is None:
-            torch._foreach_copy_(targets, results)
+            for_each("copy_", targets, results)
         else:
-            torch._foreach_sub_(targets, [_beside(weight, sent[key]) for key, weight in weights.items()])
-            torch._foreach_add_(targets, results)
+            for_each("sub_", targets, [_beside(weight, sent[key]) for key, weight in weights.items()])
+            for_each("add_", targets, results)
 
 
 def _is_supported(weight: Any) -> bool:

@@ -15,7 +15,8 @@ import threading
 import time
 from functools import partial
 
-_MODULE, _FUNCTION = "torch.utils.data._utils.signal_handling", "_set_worker_signal_handlers"
+from kvstore.torch_internals import LOADER_SIGNALS, after_loader_sets_handlers
+
 _POLL = 0.05
 _is_exiting: dict[int, mmap.mmap] = {}
 """By pid, a byte that the process shares with its forked children."""
@@ -23,17 +24,14 @@ _is_exiting: dict[int, mmap.mmap] = {}
 
 def outlive_parent_if_loader(patience: float) -> None:
     """Call it in a process that was just forked. It changes nothing unless that becomes a worker of a `DataLoader`."""
-    module, parent = sys.modules.get(_MODULE), os.getppid()
-    set_handlers = getattr(module, _FUNCTION, None)
-    if set_handlers is None or parent not in _is_exiting:
-        return
+    parent = os.getppid()
 
-    def set_handlers_and_ours() -> None:
-        set_handlers()
+    def install() -> None:
         if os.getppid() == parent:  # and not in a later descendant
             _install_handler(parent, patience)
 
-    setattr(module, _FUNCTION, set_handlers_and_ours)
+    if parent in _is_exiting:
+        after_loader_sets_handlers(install)
 
 
 def _install_handler(parent: int, patience: float) -> None:
@@ -72,7 +70,7 @@ def _end_after_sigterm(signals: int, parent: int, patience: float) -> None:
 
 def _share_exit() -> None:
     """At exit, `multiprocessing` runs its finalizers, then terminates the loaders' workers and waits for them."""
-    if _MODULE in sys.modules and os.getpid() not in _is_exiting:
+    if LOADER_SIGNALS in sys.modules and os.getpid() not in _is_exiting:
         from multiprocessing.util import Finalize  # PyTorch has imported it
 
         flag = _is_exiting[os.getpid()] = mmap.mmap(-1, 1)

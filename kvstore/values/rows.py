@@ -16,6 +16,7 @@ from kvstore.compression.codec import parameter_error
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import ArrayError, NotSupportedError, PayloadError
 from kvstore.shared_types import Frame, Key
+from kvstore.torch_internals import indices_and_values
 from kvstore.values.arrays import Template, check_match, describe, host_view, like, write_rows
 from kvstore.values.dtypes import DTYPES, NDArray, accumulator, as_bytes_view, from_bytes
 from kvstore.values.seeded import SeededTable, table_shape
@@ -114,14 +115,15 @@ def _unpacked(value: Any, key: Key) -> RowSparse:
     if isinstance(value, RowSparse):
         return value
     tensor, shape = value.detach(), tuple(value.shape)
-    if not tensor._nnz():
-        return RowSparse([], tensor._values().reshape(0, *shape[1:]), shape)
+    indices, values = indices_and_values(tensor)
+    if not len(values):
+        return RowSparse([], values.reshape(0, *shape[1:]), shape)
     if tensor.sparse_dim() != 1:
         raise NotSupportedError(
             f"the COO tensor for key {key!r} has {tensor.sparse_dim()} sparse dimensions, but only rows can be sparse: "
             "convert it with .to_dense().to_sparse(1)", key=key,
         )  # fmt: skip
-    return RowSparse(tensor._indices()[0], tensor._values(), shape)
+    return RowSparse(indices[0], values, shape)
 
 
 def checked_ids(given: Any, count: int, key: Key, what: str) -> NDArray:

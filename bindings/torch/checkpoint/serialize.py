@@ -29,6 +29,7 @@ import torch
 from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
 from kvstore.bindings.torch.checkpoint.paged import load_state_dict
 from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
+from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.model.parameters import (
     as_stored,
     has_elements,
@@ -217,8 +218,8 @@ class _Encoder:
 
     def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
         sharded = is_sharded(tensor)
-        if sharded and is_traceable(tensor._local_tensor):
-            return self._tagged("tensor shard", [self._tensor(tensor._local_tensor, place), tensor.shape])
+        if sharded and is_traceable(local_part(tensor)):
+            return self._tagged("tensor shard", [self._tensor(local_part(tensor), place), tensor.shape])
         if not sharded and is_traceable(tensor):
             names, context = tensor.__tensor_flatten__()
             inner = {name: getattr(tensor, name) for name in names}
@@ -371,7 +372,7 @@ def _sharded_by_shape(stateful: Any) -> dict[Any, torch.Tensor]:
     """Return the sharded parameters of a module or optimizer, by the shapes of the whole and of the local shard."""
     tensors = [tensor for group in getattr(stateful, "param_groups", ()) for tensor in group["params"]]
     tensors += stateful.parameters() if isinstance(stateful, torch.nn.Module) else ()
-    return {(tuple(t.shape), tuple(t._local_tensor.shape)): t for t in tensors if is_sharded(t)}
+    return {(tuple(t.shape), tuple(local_part(t).shape)): t for t in tensors if is_sharded(t)}
 
 
 def _scheduled_groups(stateful: Any) -> Any:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from kvstore.bindings.torch.internals import quantized_from
+from kvstore.torch_internals import indices_and_values
 
 _BY_ROW, _BY_COLUMN = (torch.sparse_csr, torch.sparse_bsr), (torch.sparse_csc, torch.sparse_bsc)
 
@@ -17,7 +19,7 @@ def take_apart(tensor: torch.Tensor) -> list[Any] | None:
     if tensor.is_meta:
         return ["meta", shape, tensor.dtype]
     if tensor.is_sparse:
-        return ["coo", tensor._indices(), tensor._values(), shape, tensor.is_coalesced()]
+        return ["coo", *indices_and_values(tensor), shape, tensor.is_coalesced()]
     if tensor.layout in _BY_ROW:
         return ["compressed", tensor.crow_indices(), tensor.col_indices(), tensor.values(), shape, tensor.layout]
     if tensor.layout in _BY_COLUMN:
@@ -41,8 +43,6 @@ def rebuild(kind: str, *parts: Any) -> torch.Tensor:
             return torch.sparse_coo_tensor(*arguments, is_coalesced=coalesced, check_invariants=True)
         case "compressed", [*arguments, layout]:
             return torch.sparse_compressed_tensor(*arguments, layout=layout, check_invariants=True)
-        case "quantized", _:
-            return torch._make_per_tensor_quantized_tensor(*parts)
-        case "quantized per channel", _:
-            return torch._make_per_channel_quantized_tensor(*parts)
+        case "quantized" | "quantized per channel", _:
+            return quantized_from(*parts)
     raise ValueError(f"unknown kind of tensor {kind!r}")

@@ -23,11 +23,13 @@ from kvstore.bindings.torch.ddp.channel import BaseChannel, Channel, reporting, 
 from kvstore.bindings.torch.ddp.layout import Layout
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.streams.connect import chosen_interface, fastest, own_host
+from kvstore.bindings.torch.internals import gloo_options, nccl_options
 from kvstore.config import Config
 from kvstore.errors import AddressError, PeerLostError, listed_ranks
 from kvstore.launchers.process_group import group_timeout, leader_timeout, node_name
 from kvstore.network.addresses import is_loopback, outward_host
 from kvstore.runtime.thread import AtExit
+from kvstore.torch_internals import store_of
 from torch import Tensor
 
 _EXIT_SECONDS = 10.0
@@ -120,7 +122,7 @@ class _Connector:
 
     def _place(self, purpose: str, ranks: Sequence[int]) -> tuple[Any, int, int]:
         """Return the store, rank and size for a new backend."""
-        parent = dist.distributed_c10d._get_process_group_store(self._group)
+        parent = store_of(self._group)
         store = dist.PrefixStore(f"gradkv/{self._name}/{purpose}/{ranks[0]}/", parent)
         return store, ranks.index(self._group.rank()), len(ranks)
 
@@ -130,9 +132,7 @@ class _Connector:
         if "gloo" not in dist.get_backend_config(self._group):
             # Gloo would listen at the address of the host name, which often is a loopback address.
             with suppress(AddressError):
-                device = dist.ProcessGroupGloo.create_device(hostname=self._host())
-                options = dist.ProcessGroupGloo._Options()
-                options._devices, options._timeout = [device], timeout
+                options = gloo_options(self._host(), timeout)
         try:
             backend = dist.ProcessGroupGloo(*self._place(purpose, ranks), options)
         except RuntimeError as error:  # all ranks have just made a collective call, so none of them hangs
@@ -159,9 +159,7 @@ class _Connector:
 
 def nccl_channel(store: Any, rank: int, ranks: Sequence[int], device: torch.device, timeout: timedelta) -> Channel:
     """Return a channel with a new communicator, which lasts until the process exits. `rank` is an index of `ranks`."""
-    options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timeout
-    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), options), device, ranks)
+    channel = Channel(dist.ProcessGroupNCCL(store, rank, len(ranks), nccl_options(timeout)), device, ranks)
     AtExit(partial(_abort_at_exit, channel))
     return channel
 

@@ -25,14 +25,18 @@ from kvstore.bindings.torch.ddp.buckets import Names, Patterns
 from kvstore.bindings.torch.ddp.connect import connect
 from kvstore.bindings.torch.ddp.job import refuse_sharding_under_launch
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
+from kvstore.bindings.torch.internals import (
+    ParameterGroup,
+    at_end_of_pass,
+    is_in_backward,
+    may_have_gradient_hook,
+    parameter_groups,
+)
 from kvstore.bindings.torch.model.parameters import check_materialized, refused
-from kvstore.bindings.torch.model.sharding import check_averaging, parameter_groups, stop_replicating
+from kvstore.bindings.torch.model.sharding import check_averaging
 from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, NotSupportedError
 from torch import Tensor, nn
-
-_DIVISORS = ("gradient_divide_factor", "reduce_scatter_divide_factor")
-"""PyTorch 2.7 has neither, and needs none: its divisor covers only the sum within a replica."""
 
 
 def average_shards(
@@ -70,31 +74,32 @@ def average_shards(
     sharded = parameter_groups(model)
     if not sharded:
         raise refused("model", type(model).__name__, "a module that torch.distributed.fsdp.fully_shard has sharded")
-    if not all(isinstance(group._all_reduce_hook, _ShardHook | None) for group in sharded):
+    if not all(isinstance(group.all_reduce_hook(), _ShardHook | None) for group in sharded):
         raise ConfigError("this model has another all-reduce hook, and FSDP2 takes only one: remove that hook")
     policy = parse_policy(compression_params)
     refuse_sharding_under_launch()
-    for _, module in sharded.values():
-        module.reshard()  # after a forward pass, a module may still show its unsharded parameters
+    for group in sharded:
+        group.module.reshard()  # after a forward pass, a module may still show its unsharded parameters
     names = Names(model, exempt)
-    parameters = [parameter.sharded_param for group in sharded for parameter in group.fsdp_params]
+    parameters = [parameter for group in sharded for parameter in group.parameters()]
     shards = {names.name(parameter): parameter for parameter in parameters}
     check_materialized(shards)
-    process_group = _replicas([group.mesh_info for group in sharded], process_group)
+    process_group = _replicas(sharded, process_group)
     check_averaging(model)
-    channel, machine = connect(process_group, next(iter(sharded)).device)
+    channel, machine = connect(process_group, sharded[0].device)
     reducer = Reducer(policy, channel.rank, channel.size, machine, names.exempt)
     reducer.connect_by(lambda: channel)
     equalize(channel, shards, "average_shards")
     channel.bytes_sent = 0  # it counts the traffic of training
-    for group, (name, module) in sharded.items():
-        module.set_all_reduce_hook(_ShardHook(name, group, names, reducer, stop_replicating(group)))
+    for group in sharded:
+        group.stop_replicating()
+        group.module.set_all_reduce_hook(_ShardHook(group, names, reducer))
     return reducer
 
 
-def _replicas(meshes: Sequence[Any], given: Any) -> Any:
+def _replicas(sharded: Sequence[ParameterGroup], given: Any) -> Any:
     """Return the group of the ranks that have this rank's shards. Raises ParameterError if `given` is another."""
-    native = [mesh.replicate_process_group for mesh in meshes if mesh.replicate_mesh_dim is not None]
+    native = [each.replicas for each in sharded if each.replicas is not None]
     group = given
     if given is None:
         group = next(iter(native), dist.group.WORLD)
@@ -105,10 +110,10 @@ def _replicas(meshes: Sequence[Any], given: Any) -> Any:
     for replicas in map(dist.get_process_group_ranks, native):
         if replicas != ranks:
             raise refused("process_group", shown, f"the ranks {replicas}, over which the model's mesh replicates")
-    for mesh in meshes:
-        if mesh.shard_mesh_dim is None:
+    for each in sharded:
+        if each.shards is None:
             raise refused("model", "a module that is only replicated", "one that fully_shard has sharded")
-        same_replica = sorted({*ranks} & {*dist.get_process_group_ranks(mesh.shard_process_group)})
+        same_replica = sorted({*ranks} & {*dist.get_process_group_ranks(each.shards)})
         if len(same_replica) > 1:
             expected = (
                 f"ranks with the same shard, but {same_replica} have different ones. Shard within each machine, on a "
@@ -119,18 +124,14 @@ def _replicas(meshes: Sequence[Any], given: Any) -> Any:
 
 
 class _ShardHook:
-    """Averages the shards of one module's gradients, which lie one after the other in a flat tensor.
+    """Averages the shards of one module's gradients, which lie one after the other in a flat tensor."""
 
-    `replicas`: those of HSDP. A divisor that the user has set is meant for the sum over them, not for their mean.
-    """
-
-    def __init__(self, name: str, group: Any, names: Names, reducer: Reducer, replicas: int) -> None:
-        self._name = name
+    def __init__(self, group: ParameterGroup, names: Names, reducer: Reducer) -> None:
+        self._name = group.name
         self._group = group
         self._names = names
-        self._parameters = [(names.name(parameter.sharded_param), parameter) for parameter in group.fsdp_params]
+        self._own_names = [names.name(parameter) for parameter in group.parameters()]
         self._reducer = reducer
-        self._replicas = replicas
         self._job: futures.Future[None] | None = None
         self._accumulated: Tensor | None = None
 
@@ -143,7 +144,7 @@ class _ShardHook:
                 )
             shards += self._accumulated
             self._accumulated = None
-        if self._group.all_reduce_grads:
+        if self._group.requires_all_reduce():
             self._average(shards)
         else:
             self._accumulated = shards.clone()
@@ -152,10 +153,14 @@ class _ShardHook:
     def _average(self, shards: Tensor) -> None:
         if self._job is not None:  # a module may run twice in one backward pass, and its residuals need one order
             futures.wait([self._job])
-        if self._replicas > 1 and any(getattr(self._group, name, None) is not None for name in _DIVISORS):
-            shards *= self._replicas
-        trained = {name: parameter for name, parameter in self._parameters if parameter.sharded_param.requires_grad}
-        shapes = {name: parameter.padded_sharded_param_size for name, parameter in trained.items()}
+        group = self._group
+        if group.replicas is not None and group.has_divisor():
+            shards *= group.replicas.size()  # the divisor is meant for the sum over HSDP's replicas, not for their mean
+        trained, shapes = [], {}
+        for name, parameter, shape in zip(self._own_names, group.parameters(), group.padded_shapes(), strict=True):
+            if parameter.requires_grad:
+                trained.append(parameter)
+                shapes[name] = shape
         if sum(map(math.prod, shapes.values())) != shards.numel():
             # FSDP2 has left out parameters that got no gradient, and does not say which.
             whole = self._names.gradient(f"{self._name}/{shards.numel()}", shards.shape, shards)
@@ -169,20 +174,14 @@ class _ShardHook:
         mean = shards.clone()
         shards.fill_(-0.0)  # adding to it changes no bit, whereas 0.0 + -0.0 is 0.0
         self._job = self._reducer.submit(mean, gradients)
-        parameters = [parameter.sharded_param for parameter in trained.values()]
         means = mean.split([gradient.n for gradient in gradients])
-        add = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, parameters)
-        torch.autograd.Variable._execution_engine.queue_callback(add)
+        add = partial(_add_to_gradients, partial(self._reducer.wait, self._job), means, trained)
+        at_end_of_pass(add)
 
     def _can_add_later(self, shards: Tensor) -> bool:
         """Whether a backward pass is running, in which FSDP2 neither divides the shards nor shows them to a hook."""
-        divides = (
-            shards.dtype not in (torch.float32, torch.bfloat16)
-            or shards.device.type == "mtia"
-            or getattr(self._group, "force_sum_reduction_for_comms", False)
-        )
-        hooked = any(parameter.sharded_param._post_accumulate_grad_hooks for _, parameter in self._parameters)
-        return torch._C._current_graph_task_id() != -1 and not divides and not hooked
+        hooked = any(map(may_have_gradient_hook, self._group.parameters()))
+        return is_in_backward() and not self._group.divides_after_hook(shards) and not hooked
 
 
 def _add_to_gradients(wait: Callable[[], None], means: Sequence[Tensor], parameters: Sequence[Any]) -> None:

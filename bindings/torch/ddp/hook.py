@@ -22,6 +22,7 @@ from kvstore.bindings.torch.ddp.job import Job, find_job, has_other_workers, job
 from kvstore.bindings.torch.ddp.job_average import JobAverage, check_ddp
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy
 from kvstore.bindings.torch.ddp.state import Saved
+from kvstore.bindings.torch.internals import at_end_of_pass, comm_hooks, is_computing_gradients, is_in_backward
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
@@ -198,8 +199,8 @@ class CodecHook:
     def _before_forward(self, ddp: DistributedDataParallel) -> None:
         """If this wrapper has the hook, join the job's other machines, if there are any."""
         model = None if self._model is None else self._model()
-        is_registered = any(hook is self for hook, _ in ddp._comm_hooks)
-        is_wrapped_by_script = bool(ddp._comm_hooks) and any(part is model for part in ddp.modules())
+        is_registered = any(hook is self for hook in comm_hooks(ddp))
+        is_wrapped_by_script = bool(comm_hooks(ddp)) and any(part is model for part in ddp.modules())
         if not (is_registered or is_wrapped_by_script):
             return
         if (job := _job_around(ddp.process_group)) is not None:
@@ -231,13 +232,12 @@ class CodecHook:
 
     def _defer_to_end_of_backward(self, bucket: Any) -> Any:
         """Return the bucket as it is. DDP writes it back to the gradients, which are averaged after that."""
-        if torch._C._current_graph_task_id() == -1:
+        if not is_in_backward():
             raise NotSupportedError("under `gradkv launch`, codec_hook does not work with DDP's join(): remove it")
         # In the first step of `static_graph`, DDP calls the hook after the last node, and no bucket may be the last.
-        if (bucket.is_last() or torch._C._current_autograd_node() is None) and not self._is_average_queued:
+        if (bucket.is_last() or not is_computing_gradients()) and not self._is_average_queued:
             self._is_average_queued = True
-            queue = torch.autograd.Variable._execution_engine.queue_callback
-            queue(partial(queue, self._average_over_job))  # DDP queues its own callback between these two
+            at_end_of_pass(partial(at_end_of_pass, self._average_over_job))  # DDP queues its own callback in between
         unchanged: Any = Future()
         unchanged.set_result(bucket.buffer())
         return unchanged
@@ -276,9 +276,9 @@ class CodecHook:
         jobs, self._jobs = self._jobs, []
         if self._muon_watcher is not None:
             self._muon_watcher.backward_ended()
-        if torch._C._current_graph_task_id() != -1:  # under `join`, a rank without data calls hooks outside backward
+        if is_in_backward():  # under `join`, a rank without data calls hooks outside backward
             # This runs just before DDP waits for the futures, whose errors it would all turn into RuntimeError.
-            torch.autograd.Variable._execution_engine.queue_callback(partial(self._check, jobs, device))
+            at_end_of_pass(partial(self._check, jobs, device))
 
     def _check(self, jobs: list[futures.Future[None]], device: torch.device) -> None:
         if device.type == "cuda":  # the host runs ahead of backward's kernels, whose time is not communication
@@ -296,7 +296,7 @@ class _ForwardWatcher:
     def __init__(self, hook: CodecHook) -> None:
         reference = weakref.ref(hook)
 
-        @torch._disable_dynamo  # type: ignore[untyped-decorator]
+        @torch.compiler.disable  # type: ignore[untyped-decorator]
         def before_forward(module: nn.Module, _: Any) -> None:
             alive = reference()
             if alive is not None and isinstance(module, DistributedDataParallel) and torch.is_grad_enabled():

@@ -24,6 +24,7 @@ from kvstore.bindings.torch.ddp.connect import connect_within
 from kvstore.bindings.torch.ddp.job import Job, JobChannel
 from kvstore.bindings.torch.ddp.machine import Machine
 from kvstore.bindings.torch.ddp.reducer import Reducer
+from kvstore.bindings.torch.internals import is_under_join
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.errors import CheckpointError, NotSupportedError
 from torch import Tensor, nn
@@ -180,7 +181,7 @@ class JobAverage:
 
 def check_ddp(ddp: Any) -> None:
     """Raise NotSupportedError if this wrapper would leave out the steps, or the ends of steps, that others take."""
-    if ddp._join_config.enable:
+    if is_under_join(ddp):
         raise NotSupportedError(
             "DDP's join() covers only the processes of one machine, so the other machines of this `gradkv launch` job "
             "would wait for it: remove it, and give all processes equally many batches, as DistributedSampler does"

@@ -19,6 +19,7 @@ from kvstore.bindings.torch.ddp.plan import Piece, segments
 from kvstore.bindings.torch.sparse.all_gather import mean_of_rows
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.compression.batched import batch
+from kvstore.torch_internals import for_each
 from torch import Tensor
 
 _Gathered = list[list[Tensor]]
@@ -64,7 +65,7 @@ class Machine:
                 for other in others:
                     total += other
                 means = total.mul_(self.layout.weight).to(flat.dtype)
-                torch._foreach_copy_(own, means.split([len(part) for part in own]))
+                for_each("copy_", own, means.split([len(part) for part in own]))
 
     def sum_rows(self, name: str, gradient: Tensor) -> Tensor:
         """Return the machine's weighted sum of a sparse gradient. Call it in the thread of `reduce_scatter`."""

@@ -29,6 +29,7 @@ from kvstore.compression.kernels.choose import encodes_on_device
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import make_codec
 from kvstore.errors import KVStoreError, NonFiniteError
+from kvstore.torch_internals import indices_and_values
 from torch import Tensor
 
 T = TypeVar("T")
@@ -182,7 +183,7 @@ class Reducer:
         if self._machine is not None:
             gradient = self._machine.sum_rows(name, gradient)
         if self._rail == 0:
-            self._share_bytes += gradient._indices().nbytes + gradient._values().nbytes
+            self._share_bytes += sum(part.nbytes for part in indices_and_values(gradient))
         return self._average_rows(name, gradient)
 
     def _inherit(self, gradients: Sequence[Gradient], pieces: Sequence[Piece], own: Sequence[Piece]) -> None:

@@ -17,6 +17,7 @@ from kvstore.bindings.torch.communication.store import (
     propagating,
 )
 from kvstore.bindings.torch.ddp.buckets import Hook, Names, Patterns, hook_factory
+from kvstore.bindings.torch.internals import at_end_of_pass, is_computing_gradients
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.gradients import coalesced
 from kvstore.runtime.handle import Handle
@@ -122,11 +123,11 @@ class _Buckets:
             handle.claim()
         self._pending.append((handles, mean, written))
         # Under `join` and in the first step of `static_graph`, DDP waits at once, and may call no bucket the last.
-        if last or torch._C._current_autograd_node() is None:
+        if last or not is_computing_gradients():
             self._complete()
         else:
             # With `skip_all_reduce_unused_params` the last bucket may never come. This runs before DDP's own callback.
-            torch.autograd.Variable._execution_engine.queue_callback(self._complete)
+            at_end_of_pass(self._complete)
         return result
 
     def _complete(self) -> None:

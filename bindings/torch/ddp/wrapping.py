@@ -25,6 +25,7 @@ from kvstore.bindings.torch.checkpoint.gather import _TransferChannel
 from kvstore.bindings.torch.communication.differing_tensors import equalize
 from kvstore.bindings.torch.ddp.channel import BaseChannel, reporting, sending_device
 from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.internals import names_that_ddp_ignores
 from kvstore.bindings.torch.model.parameters import has_elements, refused
 from kvstore.errors import MismatchError, OperationTimeoutError, PeerLostError
 from kvstore.group.group import Group
@@ -78,7 +79,7 @@ def synchronize(ddp: DistributedDataParallel, options: Mapping[str, Any], own: C
 
 def synchronize_unwrapped(module: nn.Module, device: torch.device, own: Collection[int] = ()) -> None:
     """`synchronize` among all ranks, for a model that a framework broadcasts without DDP."""
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    ignored = names_that_ddp_ignores(module)
     tensors = _shared_tensors(module, ignored, own, with_buffers=True)
     _synchronize(tensors, dist.group.WORLD, device, with_untrained=True)
 

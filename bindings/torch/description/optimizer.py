@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 from kvstore.bindings.torch.edits.hooks import unwrap
+from kvstore.bindings.torch.internals import inner_schedulers
 from kvstore.errors import ParameterError
 from kvstore.group.description import Part, as_text
 from torch.optim import Optimizer
@@ -73,7 +74,7 @@ class Hyperparameters:
                 for step in _PROBED_STEPS:
                     factors.append(round(float(function(step)), 4))
             self._in_steps[f"{prefix}: factors of the learning rate at steps {_PROBED_STEPS}"] = factors
-        self.add(attributes.get("_schedulers", ()))  # of SequentialLR and ChainedScheduler
+        self.add(inner_schedulers(scheduler))
 
 
 def _as_texts(settings: Mapping[str, Any]) -> dict[str, str]:

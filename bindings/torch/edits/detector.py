@@ -11,6 +11,7 @@ import torch
 from kvstore.bindings.torch.edits.fingerprints import ROUNDING, are_comparable, fingerprint, norms, start_norms
 from kvstore.bindings.torch.edits.max_norm import renormalized_tables
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, refused
+from kvstore.torch_internals import for_each
 from torch import Tensor
 
 log = logging.getLogger("kvstore")
@@ -129,8 +130,8 @@ class Edits:
         self._judge()
         self._since_whole += 1
         tracks = [self._tracks[name] for name in names]
-        steps = torch._foreach_sub(found, [track.fingerprint for track in tracks])
-        windows = torch._foreach_add([track.window for track in tracks], steps)
+        steps = for_each("sub", found, [track.fingerprint for track in tracks])
+        windows = for_each("add", [track.window for track in tracks], steps)
         for track, current, step, window in zip(tracks, found, steps, windows, strict=True):
             track.fingerprint, track.step, track.window = current, step, window
             track.steps += 1
@@ -152,7 +153,7 @@ class Edits:
                 track.window, track.last_window = track.window.to(current), track.last_window.to(current)
         if found:
             tracks = [self._tracks[name] for name in found]
-            changes = torch._foreach_sub([*found.values()], [track.fingerprint for track in tracks])
+            changes = for_each("sub", [*found.values()], [track.fingerprint for track in tracks])
             self._unjudged = [*found], start_norms(changes)
             for track, current in zip(tracks, found.values(), strict=True):
                 track.fingerprint = current

@@ -13,6 +13,7 @@ from functools import cache
 import torch
 from kvstore.bindings.torch.model.parameters import as_stored
 from kvstore.compression.batched.transfers import host_like
+from kvstore.torch_internals import for_each
 from torch import Tensor
 
 ROUNDING = 1e-6
@@ -54,7 +55,7 @@ def start_norms(tensors: Sequence[Tensor]) -> Callable[[], list[float]]:
     if not tensors:
         return list
     device = tensors[0].device
-    sizes = torch.stack([size.to(device) for size in torch._foreach_norm(list(tensors))])
+    sizes = torch.stack([size.to(device) for size in for_each("norm", list(tensors))])
     copied = None
     if sizes.is_cuda:
         sizes = host_like(sizes).copy_(sizes, non_blocking=True)

@@ -6,6 +6,7 @@ import weakref
 from typing import Any, Protocol
 
 import torch
+from kvstore.bindings.torch.internals import takes_hooks
 from kvstore.bindings.torch.model.parameters import refused
 from torch.optim import Optimizer
 
@@ -64,8 +65,7 @@ def unwrap(optimizer: object) -> Optimizer:
         inner = getattr(optimizer, attribute, None)
         if isinstance(inner, Optimizer) and inner is not optimizer:
             return unwrap(inner)
-    # A subclass that does not call `Optimizer.__init__` has no hooks.
-    if not isinstance(optimizer, Optimizer) or not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if not isinstance(optimizer, Optimizer) or not takes_hooks(optimizer):
         allowed = "a torch.optim.Optimizer, or a sequence of them. For a wrapper, pass the optimizer inside it"
         raise refused("optimizer", type(optimizer).__name__, allowed)
     return optimizer

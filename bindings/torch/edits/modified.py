@@ -8,6 +8,7 @@ from typing import NamedTuple
 import torch
 from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint
 from kvstore.bindings.torch.edits.frozen import is_plain_parameter, rounding_of
+from kvstore.bindings.torch.internals import version_of
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from torch import Tensor, nn
 
@@ -76,7 +77,7 @@ class ModifiedFrozen:
             if name in self.known:
                 numbers.append(checksum(tensor))
             elif not tensor.is_inference():
-                numbers.append(tensor._version)
+                numbers.append(version_of(tensor))
         return numbers
 
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from kvstore.compression.batched import batch
 from kvstore.compression.kernels.torch.tensors import joined
 from kvstore.launchers.process_group import group_timeout
+from kvstore.torch_internals import for_each, store_of
 from torch import Tensor
 
 
@@ -120,7 +121,7 @@ class Gpus:
         options.rootRank = self._ranks.index(owner)
         self._channel.backend.broadcast([slab], options).wait()
         if not is_in_place:
-            torch._foreach_copy_(parts, slab.split(sizes))
+            for_each("copy_", parts, slab.split(sizes))
 
 
 def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> Iterator[list[Tensor]]:
@@ -141,4 +142,4 @@ def _slabs(tensors: Sequence[Tensor], device: torch.device, elements: int) -> It
 
 
 def _store(name: str) -> Any:
-    return dist.PrefixStore(f"gradkv/{name}/", dist.distributed_c10d._get_default_store())
+    return dist.PrefixStore(f"gradkv/{name}/", store_of(dist.group.WORLD))

@@ -5,13 +5,12 @@ Nothing is patched: a process group's sequence number shows that collectives ran
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections import deque
 from collections.abc import Collection
-from typing import Any
 
 import torch.distributed as dist
+from kvstore.bindings.torch.internals import count_collectives_beyond
 
 log = logging.getLogger("kvstore")
 
@@ -34,7 +33,7 @@ class CollectiveWatch:
         """Call it in each step. Collectives just before or after a round do not count: replicas meet there anyway."""
         if not self._near or self._warned:
             return
-        count = self._count_collectives()
+        count = count_collectives_beyond(self._near)
         if self._count is not None and not is_round:
             self._recent.append(count > self._count)
         if is_round:
@@ -45,17 +44,6 @@ class CollectiveWatch:
         if steps >= WARN_FROM and not self._warned:
             self._warned = True
             self._warn(steps)
-
-    def _far_groups(self) -> list[Any]:
-        groups = dict(dist.distributed_c10d._world.pg_group_ranks)
-        return [group for group, ranks in groups.items() if not self._near.issuperset(ranks)]
-
-    def _count_collectives(self) -> int:
-        count = 0
-        for group in self._far_groups():
-            with contextlib.suppress(RuntimeError, AttributeError):  # some backends, such as MPI, do not count
-                count += group._get_sequence_number_for_group()
-        return count
 
     def _warn(self, steps: int) -> None:
         if dist.get_rank() == 0:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
+from kvstore.bindings.torch.internals import has_delayed_all_reduce
 from kvstore.bindings.torch.local_steps.wrappers import Wrappers, ranks_of
 from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
 from kvstore.errors import ConfigError
@@ -71,7 +72,7 @@ def _ignored_by(ddps: Iterable[Any]) -> list[Tensor]:
         for ddp in ddps
         for name, tensor in named_tensors(ddp.module)
         # DDP lists the parameters with a delayed all-reduce too.
-        if name in ddp.parameters_to_ignore and not any(tensor is late for late in ddp._delay_all_reduce_params)
+        if name in ddp.parameters_to_ignore and not has_delayed_all_reduce(ddp, tensor)
     ]
 
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
 
 
 class _State(NamedTuple):
@@ -33,11 +34,14 @@ class SchedulerChain:
         self._schedulers.append(scheduler)
         self._latest = None
         # The optimizer may have loaded a checkpoint already, so its own rates may belong to another position.
-        rates = getattr(scheduler, "_last_lr", None) or self._learning_rates()
+        try:
+            rates = LRScheduler.get_last_lr(scheduler)  # a subclass may return something else
+        except AttributeError:  # it has a `step` of its own, which does not record them
+            rates = None
         self._initial = _State(
             [*self._initial.positions, scheduler.last_epoch],
             [*self._initial.state_dicts, copy.deepcopy(scheduler.state_dict())],
-            [float(rate) for rate in rates],
+            [float(rate) for rate in rates or self._learning_rates()],
         )
 
     def move_to(self, positions: Mapping[Any, int]) -> None:

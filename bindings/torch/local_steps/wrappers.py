@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
+from kvstore.bindings.torch.internals import comm_hook_name, comm_hooks, is_under_fsdp1
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded, refused
 from kvstore.bindings.torch.model.sharding import independent_shards
 from kvstore.compat import discovery
@@ -85,13 +86,13 @@ def ranks_of(ddp: Any) -> list[int]:
 
 def check_hooks(ddp: Any) -> None:
     """Raise ConfigError if a wrapper has a communication hook, which would keep its own process group."""
-    if ddp._comm_hooks:
-        _refuse_hook(ddp._comm_hooks[0][0].__qualname__)
+    if hooks := comm_hooks(ddp):
+        _refuse_hook(hooks[0].__qualname__)
 
 
 def check_narrowable(ddp: Any) -> None:
     """Raise ConfigError if `narrow` would leave some collective over all processes in every step."""
-    if hook := ddp._get_ddp_logging_data().get("comm_hook"):  # this shows the built-in hooks too
+    if hook := comm_hook_name(ddp):
         _refuse_hook(hook)
     for name, layer in ddp.module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm) and layer.process_group in (None, ddp.process_group):
@@ -126,7 +127,7 @@ def sharding_ranks(parameters: Parameters) -> list[int]:
     ranks: set[int] = set()
     independent = independent_shards(parameters.source)
     for tensor in parameters.tensors.values():
-        if getattr(tensor, "_is_flat_param", False) or getattr(tensor, "_fsdp_flattened", False):
+        if is_under_fsdp1(tensor):
             raise ConfigError(f"LocalSteps supports FSDP2, but not FullyShardedDataParallel (FSDP1). {_MESH_REMEDY}")
         if is_sharded(tensor):
             ranks.update(independent.get(id(tensor)) or tensor.device_mesh.mesh.flatten().tolist())

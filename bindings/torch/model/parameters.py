@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, TypeAlias
 
 import torch
+from kvstore.bindings.torch.internals import (
+    WRAPPER_PREFIX,
+    is_ignored_by_ddp,
+    local_part,
+    names_that_ddp_ignores,
+    version_of,
+)
 from kvstore.errors import ArrayError, ConfigError, NotSupportedError, ParameterError, nearest_first
 from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
@@ -21,9 +27,6 @@ Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 
 Exclude: TypeAlias = Iterable[str | nn.Module | Tensor] | str | nn.Module | Tensor | None
 """Tensors that belong to one rank: names of parameters or submodules, shell patterns, modules or parameters."""
-
-_WRAPPER_PREFIX = re.compile(r"^(module\.|_orig_mod\.)+")
-"""What DDP and `torch.compile` put in front of a model's names."""
 
 
 @dataclass
@@ -67,9 +70,9 @@ class Exclusion:
         ignored = {
             f"{path}.{name}" if path else name
             for path, module in (source.named_modules() if isinstance(source, nn.Module) else ())
-            for name in getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+            for name in names_that_ddp_ignores(module)
         }
-        found = {id(tensor) for name, tensor in named if name in ignored or getattr(tensor, "_ddp_ignored", False)}
+        found = {id(tensor) for name, tensor in named if name in ignored or is_ignored_by_ddp(tensor)}
         return found.union(*(_selected(item, named) for item in self._items))
 
 
@@ -207,7 +210,7 @@ class Parameters:
 
         PyTorch does not count changes in place through `data`, nor what a store writes into host memory.
         """
-        return {name: (tensor.data_ptr(), tensor._version) for name, tensor in self.tensors.items()}
+        return {name: (tensor.data_ptr(), version_of(tensor)) for name, tensor in self.tensors.items()}
 
     def check_frozen(self) -> None:
         """Refuse a parameter that was unfrozen later: its gradient is not exchanged, so the ranks would diverge."""
@@ -265,14 +268,14 @@ def _selected(item: str | nn.Module | Tensor, named: list[tuple[str, Tensor]]) -
     return {
         id(tensor)
         for name, tensor in named
-        for form in (name, _WRAPPER_PREFIX.sub("", name))
+        for form in (name, WRAPPER_PREFIX.sub("", name))
         if fnmatchcase(form, item) or fnmatchcase(form, f"{item}.*")
     }
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Whether it is a DTensor. That class is slow to import."""
-    return hasattr(tensor, "_local_tensor") and hasattr(tensor, "device_mesh")
+    """Whether it is a DTensor."""
+    return local_part(tensor) is not tensor
 
 
 def has_elements(tensor: Tensor) -> bool:
@@ -297,7 +300,7 @@ def as_stored(tensor: Tensor) -> Tensor:
     That is the local shard of a DTensor, pairs of reals for complex numbers, and bytes for float8 and the like.
     Dimensions made by `expand` shrink to one element.
     """
-    tensor = (tensor._local_tensor if is_sharded(tensor) else tensor).detach()
+    tensor = local_part(tensor).detach()
     if not has_elements(tensor):
         return tensor
     if 0 in tensor.stride():

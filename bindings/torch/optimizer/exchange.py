@@ -15,6 +15,13 @@ from weakref import WeakKeyDictionary, WeakMethod
 import torch
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.edits.propagation import WeightSync
+from kvstore.bindings.torch.internals import (
+    after_backward,
+    at_end_of_pass,
+    backward_pass_id,
+    has_changed_since,
+    version_of,
+)
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.bindings.torch.sparse.gradients import SparseGradients, scale
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, is_aborted
@@ -258,7 +265,7 @@ class GradientExchange:
         `_wait`, that happens only in `_send`, which then calls `_note_versions`.
         """
         for name, (gradient, version) in self._versions.items():
-            if gradient._version != version and not gradient._is_view():
+            if has_changed_since(gradient, version):
                 raise ConfigError(
                     f"the gradient of parameter {name!r} was modified before it was averaged across workers: call "
                     f"synchronize() on the DistributedOptimizer first, for example before clip_grad_norm_, or tell it "
@@ -266,7 +273,7 @@ class GradientExchange:
                 )
 
     def _note_versions(self, gradients: dict[str, Tensor]) -> None:
-        self._versions.update({name: (gradient, gradient._version) for name, gradient in gradients.items()})
+        self._versions.update({name: (gradient, version_of(gradient)) for name, gradient in gradients.items()})
 
     def _accumulated(self, name: str) -> None:
         with self._lock:
@@ -299,7 +306,7 @@ class GradientExchange:
                 self._send_rest()
                 awaited = _AWAITED.setdefault(self._keys.store, {})
                 awaited[self._keys.number] = self
-                torch.autograd.Variable._execution_engine.queue_callback(partial(_await_all, awaited))
+                at_end_of_pass(partial(_await_all, awaited))
 
     def await_means(self) -> None:
         """The end of a step's last backward pass."""
@@ -325,7 +332,7 @@ class GradientExchange:
         passes, sync_when = self._timing.passes, self._timing.sync_when
         if not (sync_when() if sync_when is not None else passes is not None and self._passes_seen[name] >= passes):
             return False
-        if (task := torch._C._current_graph_task_id()) != self._graph_task:
+        if (task := backward_pass_id()) != self._graph_task:
             self._graph_task = task
             after_backward(self._backward_ended)
         return passes is not None
@@ -381,24 +388,6 @@ def _await_all(awaited: dict[int, GradientExchange]) -> None:
     exchanges = [awaited.pop(number) for number in sorted(awaited)]
     for exchange in exchanges:
         exchange.await_means()
-
-
-def after_backward(call: Callable[[], None]) -> None:
-    """Have the running backward pass end with `call`: the outermost one, if reentrant checkpointing nests them."""
-
-    def ended() -> None:
-        outer = torch._C._current_autograd_node()
-        if outer is None:
-            call()
-            return
-
-        def resumed(*_: object) -> None:
-            hook.remove()
-            after_backward(call)
-
-        hook = outer.register_hook(resumed)
-
-    torch.autograd.Variable._execution_engine.queue_callback(ended)
 
 
 def _replaced(old: Tensor, new: Tensor | None) -> bool:

@@ -24,6 +24,7 @@ from kvstore.bindings.torch.communication.store import (
 )
 from kvstore.bindings.torch.edits import check_switch
 from kvstore.bindings.torch.edits.propagation import WeightSync
+from kvstore.bindings.torch.internals import prepend_step_hook
 from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, is_sharded, named_tensors, refused
 from kvstore.bindings.torch.optimizer.exchange import GradientExchange, Timing
 from kvstore.bindings.torch.optimizer.excluded import ExcludedState, SharedState
@@ -95,8 +96,7 @@ class Stepping:
         self.registered_state.after_load(self._weight_sync.loaded)
         for hook in _STEP_HOOKS.get(optimizer, ()):
             hook.remove()
-        before = optimizer.register_step_pre_hook(self._before_step)
-        optimizer._optimizer_step_pre_hooks.move_to_end(before.id, last=False)  # the user's hooks may read gradients
+        before = prepend_step_hook(optimizer, self._before_step)  # the user's hooks may read gradients
         _STEP_HOOKS[optimizer] = (before, optimizer.register_step_post_hook(self._after_step))
 
     def compress(self, params: Compression | None) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.communication.store import Store, open_store
+from kvstore.bindings.torch.internals import backward_pass_id
 from kvstore.bindings.torch.model.parameters import refused
 from kvstore.bindings.torch.sparse.table import Table
 from kvstore.errors import ArrayError, ConfigError
@@ -190,11 +191,11 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
     def _note_gradient(self, ids: Tensor, gradient: Tensor | None) -> None:
         self._follow_zero_grad()
         if gradient is not None:
-            self._computed.setdefault(torch._C._current_graph_task_id(), []).append((ids, gradient.detach()))
+            self._computed.setdefault(backward_pass_id(), []).append((ids, gradient.detach()))
 
     def _accumulate(self) -> None:
         table = self._connected()
-        for ids, on_device in self._computed.pop(torch._C._current_graph_task_id(), ()):
+        for ids, on_device in self._computed.pop(backward_pass_id(), ()):
             gradient = on_device.to("cpu", torch.promote_types(on_device.dtype, torch.float32))
             kept = torch.ones_like(ids, dtype=torch.bool) if self.padding_idx is None else ids != self.padding_idx
             if self.scaler is not None and self.scaler.is_enabled():
@@ -281,5 +282,5 @@ def _after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
 @cache
 def _register_hooks() -> None:
     """The hooks run eagerly, also within a compiled optimizer step."""
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_before_step))
-    register_optimizer_step_post_hook(torch._disable_dynamo(_after_step))
+    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(_after_step))

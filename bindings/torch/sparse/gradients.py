@@ -9,6 +9,7 @@ from typing import TypeAlias
 import torch
 from kvstore.bindings.torch.model.parameters import Parameters, refused
 from kvstore.errors import nearest_first
+from kvstore.torch_internals import indices_and_values
 from kvstore.values.rows import RowSparse
 from torch import Tensor, nn
 
@@ -68,7 +69,9 @@ def coalesced(ids: Tensor, values: Tensor, like: Tensor) -> Tensor:
 
 def scale(gradient: Tensor, factor: float) -> None:
     """Multiply in place. `mul_` of a COO tensor would mark it as not coalesced."""
-    (gradient._values() if gradient.is_sparse else gradient).mul_(factor)
+    if gradient.is_sparse:
+        _, gradient = indices_and_values(gradient)
+    gradient.mul_(factor)
 
 
 def _resolved(declared: SparseParameters, named: dict[str, Tensor]) -> list[Tensor]:

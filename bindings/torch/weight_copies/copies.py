@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.internals import takes_hooks
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
 from kvstore.bindings.torch.weight_copies.named import NamedCopies, Names
 from kvstore.bindings.torch.weight_copies.search import (
@@ -98,7 +99,7 @@ class WeightCopies:
         if optimizer in self._known or self.named.denies_copies:
             return False
         self._known[optimizer] = _Known(set(self.named.entries))
-        if hasattr(optimizer, "_optimizer_state_dict_post_hooks"):  # a wrapper need not call `Optimizer.__init__`
+        if takes_hooks(optimizer):
             self._hooks.append(optimizer.register_state_dict_post_hook(_weak_hook(self._on_save)))
             self._hooks.append(optimizer.register_load_state_dict_pre_hook(_weak_hook(self._on_load)))
         return True

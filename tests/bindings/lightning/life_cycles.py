@@ -250,7 +250,7 @@ def refusals(make):
 def changed_lightning(make):
     trainer = make_trainer([checkpoints := saver("changed")], max_steps=1)
     members = [
-        (type(trainer.fit_loop.epoch_loop), "_broadcast_sigterm_tensor"),
+        (type(trainer.fit_loop.epoch_loop), "_num_ready_batches_reached"),
         (type(trainer._signal_connector), "_slurm_sigusr_handler_fn"),
         (type(trainer._logger_connector), "should_update_logs"),
     ]

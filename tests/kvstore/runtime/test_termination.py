@@ -79,7 +79,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])); watch.close()
         """
 import multiprocessing, subprocess, types, warnings; warnings.simplefilter("ignore")
 from kvstore.runtime import data_loaders
-torch = sys.modules[data_loaders._MODULE] = types.SimpleNamespace(_set_worker_signal_handlers=lambda: None)
+torch = sys.modules[data_loaders.LOADER_SIGNALS] = types.SimpleNamespace(_set_worker_signal_handlers=lambda: None)
 termination.PATIENCE = 100
 ours, theirs = multiprocessing.Pipe()
 

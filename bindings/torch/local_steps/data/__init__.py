@@ -6,5 +6,5 @@
 | `shared_loader` | the result of `share_data`, which also says when the job ends |
 | `sampler`, `samples` | `ElasticSampler`, and each process's part of its replica's samples |
 | `batches` | lists the batches of a sampler that does more than shuffle |
-| `stream`, `stream_checks` | read the shards of a stream; refuse one whose shards do not partition it |
+| `stream`, `datasets_internals` | read the shards of a stream; refuse one whose shards do not partition it |
 """

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, cast
 
+from kvstore.bindings.torch.local_steps.data.datasets_internals import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.data.samples import Samples
-from kvstore.bindings.torch.local_steps.data.stream_checks import check_stream, files_mixed
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.errors import ConfigError

@@ -242,7 +242,7 @@ def check_mistakes_are_reported():
 
 def check_a_changed_accelerator_is_refused():
     version = re.escape(f"missing in accelerate {accelerate.__version__}")
-    for member in ("_models", "_optimizers", "_schedulers", "_dataloaders", "ddp_handler"):
+    for member in ("_models", "_optimizers", "_schedulers", "_dataloaders"):
         plain = Training(None)
         delattr(plain.accelerator, member)
         with pytest.raises(NotSupportedError, match=rf"Accelerator\.{member}, which is {version}"):

@@ -26,7 +26,7 @@ from kvstore import joined
 from kvstore.bindings.accelerate import compress_gradients, use_local_steps
 from kvstore.bindings.huggingface import CompressionCallback, LocalStepsCallback
 from kvstore.bindings.torch import LocalSteps, average_shards
-from kvstore.bindings.torch.model.sharding import parameter_groups
+from kvstore.bindings.torch.internals import parameter_groups
 from kvstore.compat import trainer_search
 from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from tests.bindings.frameworks.searches import search_allowed
@@ -101,7 +101,7 @@ def of_first_replica(tensor):
 def units_of(model):
     """The names of the modules in each of FSDP2's groups, the root's last. The frameworks' versions differ in them."""
     names = {module: name for name, module in model.named_modules()}
-    units = [tuple(map(names.get, group.modules)) for group in parameter_groups(model)]
+    units = [tuple(map(names.get, group._group.modules)) for group in parameter_groups(model)]
     return (*(unit for unit in units if unit != ("",)), ("",))
 
 

@@ -1,6 +1,11 @@
 """Whether the shards of a stream partition its data, keep its mixture, and are the same in all processes.
 
-`datasets` has no public view of the operations on an `IterableDataset`, so its chain of iterables is inspected.
+This is everything that the bindings read privately from `datasets`. Other streams have none of these members.
+
+| member | use | why no public way serves |
+|---|---|---|
+| `_ex_iterable`, and the iterables behind it | read | an `IterableDataset` does not list its operations |
+| `_distributed`, `_starting_state_dict` | read | nor does it say whether it was split by node, or has loaded a state |
 """
 
 from __future__ import annotations

@@ -1,0 +1,89 @@
+"""The private members of PyTorch that the layers below `bindings` use. `bindings/torch/internals.py` has the others.
+
+It imports nothing of PyTorch: whoever has a tensor or a process group has done so.
+
+| member | use | why no public way serves |
+|---|---|---|
+| `_foreach_add` and its like | called, if they exist; else a warning | a loop launches a kernel for each tensor |
+| a COO tensor's `_indices`, `_values` | called | the public ones refuse a tensor that is not coalesced |
+| `_get_process_group_store` | called | a process group of PyTorch 2.7 does not show its store |
+| `_world.pg_map` | changed while groups are created | `new_group` takes no store |
+| `_get_backend`, `_device_types`, `_timeout` | read | a process group does not show its timeout |
+| `_utils.signal_handling._set_worker_signal_handlers` | wrapped, if it exists | `worker_init_fn` is the script's |
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import cache
+from typing import Any, Literal
+
+log = logging.getLogger("kvstore")
+
+LOADER_SIGNALS = "torch.utils.data._utils.signal_handling"
+
+
+@cache
+def warn_of_missing(package: str, member: str, consequence: str) -> None:
+    """Say once that an optimization is off, because this version of an imported package lacks a member."""
+    version = sys.modules[package].__version__
+    log.warning("%s is missing in %s %s, so %s: upgrade gradkv", member, package, version, consequence)
+
+
+def for_each(
+    method: Literal["add", "add_", "sub", "sub_", "copy_", "norm"], *operands: Sequence[Any], **options: Any
+) -> Any:
+    """Call a method of each tensor of the first list, with its counterparts in the others, in few kernel launches."""
+    fused = getattr(sys.modules["torch"], f"_foreach_{method}", None)
+    if fused is not None:
+        return fused(*operands, **options)
+    warn_of_missing("torch", f"_foreach_{method}", "each tensor takes a kernel launch of its own")
+    return [getattr(tensor, method)(*others, **options) for tensor, *others in zip(*operands, strict=True)]
+
+
+def indices_and_values(tensor: Any) -> tuple[Any, Any]:
+    """Return views of the parts of a COO tensor, without coalescing it."""
+    return tensor._indices(), tensor._values()
+
+
+def store_of(group: Any) -> Any:
+    """Return the key-value store through which the ranks of a process group have met."""
+    return sys.modules["torch.distributed"].distributed_c10d._get_process_group_store(group)
+
+
+@contextmanager
+def new_groups_meet_in(store: Any) -> Iterator[None]:
+    """Have the process groups that are created meanwhile use this store, instead of the default group's."""
+    dist = sys.modules["torch.distributed"]
+    groups, world = dist.distributed_c10d._world.pg_map, dist.group.WORLD
+    backend, own_store = groups[world]
+    groups[world] = backend, store
+    try:
+        yield
+    finally:
+        groups[world] = backend, own_store
+
+
+def timeout_of(group: Any) -> timedelta | None:
+    """Return how long the collectives of a process group wait. Some backends of third parties do not say."""
+    options = [getattr(group._get_backend(device), "options", None) for device in group._device_types]
+    timeouts: list[timedelta] = [each._timeout for each in options if each is not None and hasattr(each, "_timeout")]
+    return max(timeouts, default=None)
+
+
+def after_loader_sets_handlers(callback: Callable[[], None]) -> None:
+    """Call `callback` if this process becomes a worker of a `DataLoader`, once PyTorch has set its signal handlers."""
+    module: Any = sys.modules.get(LOADER_SIGNALS)
+    set_handlers = getattr(module, "_set_worker_signal_handlers", None)
+    if set_handlers is None:
+        return
+
+    def set_handlers_and_call() -> None:
+        set_handlers()
+        callback()
+
+    module._set_worker_signal_handlers = set_handlers_and_call
