@@ -188,8 +188,8 @@ class LocalSteps:
         """Set up a run, and return the weights that it starts from."""
         kv, settings, named = self.kvstore, self._settings, flatten(arrays)
         self._token = take_over(kv, settings.outer, settings.compression_params)
-        self.schedule = schedule = Schedule(settings.timing, kv.rank, kv.num_workers, time.monotonic())
-        self.advisor = Advisor(schedule)
+        self._schedule = schedule = Schedule(settings.timing, kv.rank, kv.num_workers, time.monotonic())
+        self._advisor = Advisor(schedule)
         if not (schedule.length_adapts and kv.checkpoints.resuming):
             kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
         device = None
@@ -205,7 +205,7 @@ class LocalSteps:
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
-        self.entered_at_finish = False
+        self._entered_at_finish = False
         """Whether this worker has just caught up with others that have called `finish`."""
         self._catch_up = CatchUp(kv, self._fragments, settings.round_deadline)
         job_step = kv.participation.job_step
@@ -257,7 +257,7 @@ class LocalSteps:
         if starting or ending or self.steps == 0 or self._phase is _Phase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
         self._count_step(weights)
-        self._synced = bool(starting) and self.schedule.rounds_synchronize_all
+        self._synced = bool(starting) and self._schedule.rounds_synchronize_all
         if not (starting or ending):
             self._follow_fragments()
             return arrays
@@ -293,12 +293,12 @@ class LocalSteps:
         self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any]
     ) -> Mapping[Any, Any]:
         if self._catch_up.is_behind:
-            return self.catch_up(arrays)
+            return self._catch_up_if_behind(arrays)
         if self._fragments.first in starting and self._periodic.checkpoints.enabled:
             self._periodic.copy(self.steps, self._validate(arrays))
         self._periodic.after_step()
         if self._fragments.first in ending:
-            self._tell(self.advisor.after_round(len(self.kvstore.workers)))
+            self._tell(self._advisor.after_round(len(self.kvstore.workers)))
         return arrays
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -313,22 +313,22 @@ class LocalSteps:
             arrays = self._finish(arrays)
         self._periodic.after_finish()
         self._follow_fragments()
-        self._tell(self.advisor.too_few_rounds(self.advisor.last_step or self.steps, workers))
+        self._tell(self._advisor.too_few_rounds(self._advisor.last_step or self.steps, workers))
         return arrays
 
     def _finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         weights = self._validate(arrays)
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
-        last_step = self.schedule.common_step()
-        arrays = self.catch_up(arrays)
+        last_step = self._schedule.common_step()
+        arrays = self._catch_up_if_behind(arrays)
         while self.steps < last_step:
             arrays = self.step(arrays)
 
         with self._synchronizing():
             pending = [fragment for fragment in self._fragments if fragment.pending is not None]
             arrays = self._end_rounds(pending, arrays, self._validate(arrays))
-            arrays = self.catch_up(arrays)
+            arrays = self._catch_up_if_behind(arrays)
             if self.steps > last_step:  # the others have finished without this worker, and have continued
                 return arrays
             if self._synced:
@@ -345,7 +345,7 @@ class LocalSteps:
                 fragment.start_round(weights, self.steps, self.frozen, borrow=True)
             record_round(self.kvstore, self.steps)
             arrays = self._end_rounds(fragments, arrays, weights)
-            return self.catch_up(arrays)
+            return self._catch_up_if_behind(arrays)
 
     def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
         """Begin a new run at this step count, from rank 0's arrays and a new outer optimizer. Every rank must call it.
@@ -368,32 +368,32 @@ class LocalSteps:
     @property
     def steps(self) -> int:
         """The step count. A joiner and a resumed job do not begin at 0, so train `while local.steps < total`."""
-        return self.schedule.steps
+        return self._schedule.steps
 
     @steps.setter
     def steps(self, steps: int) -> None:
-        self.schedule.move_to(steps)
+        self._schedule.move_to(steps)
 
     @property
     def sync_every(self) -> int:
         """The steps of the current round. With 'auto' it changes, on all ranks in the same step."""
-        return self.schedule.length
+        return self._schedule.length
 
     every = sync_every
 
     @property
     def max_delay(self) -> int:
         """The most that `delay` can be in the current round."""
-        return self.schedule.max_delay
+        return self._schedule.max_delay
 
     @property
     def delay(self) -> int:
         """The steps from the start of a round to its result. With 'auto' it changes, on all ranks in the same step."""
-        return self.schedule.delay_at(self.steps)
+        return self._schedule.delay_at(self.steps)
 
     @delay.setter
     def delay(self, steps: int) -> None:
-        self.schedule.set_delay(steps)
+        self._schedule.set_delay(steps)
 
     @property
     def round_deadline(self) -> float | None:
@@ -490,12 +490,12 @@ class LocalSteps:
 
     def _after_store_load(self, checkpoint: Checkpoint) -> None:
         """Continue with the checkpoint's round length. Unlike `load_state_dict`, the store's `load` is a collective."""
-        if is_owner(self.kvstore, self._token) and self.schedule.auto is not None:
+        if is_owner(self.kvstore, self._token) and self._schedule.auto is not None:
             self._fragments.join()
             if SCHEDULE not in checkpoint.extra[USER_STATE]:  # a load keeps the entries that the checkpoint lacks
                 self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
-            self.schedule.auto.define(self.kvstore)
-            self.schedule.auto.after_round()
+            self._schedule.auto.define(self.kvstore)
+            self._schedule.auto.after_round()
 
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
@@ -504,14 +504,14 @@ class LocalSteps:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
             fragment.local_steps += 1
-        self.schedule.count_step()
-        self.entered_at_finish = False
+        self._schedule.count_step()
+        self._entered_at_finish = False
         self._phase = _Phase.TRAINING
 
     def _follow_fragments(self) -> None:
         """Prepare the fragments that the schedule has chosen for the next step."""
-        if self.schedule.update_fragments():
-            count = self.schedule.fragments
+        if self._schedule.update_fragments():
+            count = self._schedule.fragments
             log.info("from step %d on, delay='auto' synchronizes %d fragments in turn", self.steps + 1, count)
             self._fragments.regroup(count)
 
@@ -522,11 +522,11 @@ class LocalSteps:
 
     @contextmanager
     def _blocking(self) -> Iterator[None]:
-        self.schedule.time.block(time.monotonic())
+        self._schedule.time.block(time.monotonic())
         try:
             yield
         finally:
-            self.schedule.time.unblock(time.monotonic())
+            self._schedule.time.unblock(time.monotonic())
 
     @contextmanager
     def _waiting(self) -> Iterator[None]:
@@ -534,7 +534,7 @@ class LocalSteps:
         try:
             yield
         finally:
-            self.schedule.time.note_wait(time.monotonic() - began)
+            self._schedule.time.note_wait(time.monotonic() - began)
 
     @contextmanager
     def _synchronizing(self) -> Iterator[None]:
@@ -570,7 +570,7 @@ class LocalSteps:
             arrays = write(arrays, results)
         for fragment in fragments:
             if fragment.pending is not None:
-                self.schedule.note_round(fragment.pending.stopwatch.flight())
+                self._schedule.note_round(fragment.pending.stopwatch.flight())
             fragment.end_round()
         self._catch_up.after_round(fragments)
         return arrays
@@ -588,11 +588,11 @@ class LocalSteps:
         return arrays
 
     @property
-    def is_behind(self) -> bool:
+    def _is_behind(self) -> bool:
         """Whether this worker has joined a running job or was late, and has yet to catch up."""
         return self._catch_up.is_behind
 
-    def catch_up(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Continue from the job's weights and step count if this worker is behind. `step` and `finish` call it."""
         if not self._catch_up.is_behind:
             return arrays
@@ -603,14 +603,14 @@ class LocalSteps:
         self._validate(arrays)
         self._periodic.checkpoints.discard()
         with held(), self._blocking(), self._waiting():
-            entry = self._catch_up.enter(self.steps, self.schedule.length_adapts)
+            entry = self._catch_up.enter(self.steps, self._schedule.length_adapts)
             self.catch_ups += 1
-            self.steps, self.entered_at_finish = entry.steps, entry.is_final
+            self.steps, self._entered_at_finish = entry.steps, entry.is_final
             self._phase = _Phase.TRAINING
             self._follow_fragments()
-            self._synced = entry.is_final or (self.schedule.is_at_round and self.schedule.rounds_synchronize_all)
-            if self.schedule.balancer is not None:
-                self.schedule.balancer.restart_timer()
+            self._synced = entry.is_final or (self._schedule.is_at_round and self._schedule.rounds_synchronize_all)
+            if self._schedule.balancer is not None:
+                self._schedule.balancer.restart_timer()
             if entry.keeps_step:
                 return None
             return write(arrays, self._fragments.reset())

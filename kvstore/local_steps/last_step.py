@@ -38,8 +38,8 @@ class LastStep:
 
     def before_step(self) -> None:
         """The step is reported before it is counted, since its round may wait for a worker that wants to finish."""
-        if not self._local.is_behind:
-            self._kv.participation.step = self._local.schedule.next_step(self._local.steps)
+        if not self._local._is_behind:
+            self._kv.participation.step = self._local._schedule.next_step(self._local.steps)
         self._finishes, self._has_asked = 0, False
 
     def after_step(self) -> None:
@@ -50,9 +50,9 @@ class LastStep:
         local = self._local
         target = local.steps
         while self._kv.num_workers > 1:
-            while local.steps < max(target, local.schedule.common_step()):
+            while local.steps < max(target, local._schedule.common_step()):
                 idle_step()
-            others_have_finished = local.entered_at_finish and not self._finishes
+            others_have_finished = local._entered_at_finish and not self._finishes
             if others_have_finished or self._has_asked:  # the second: `finish` is repeated after Ctrl-C
                 break
             self._has_asked = True
@@ -64,7 +64,7 @@ class LastStep:
                 text = "rank %d has ended its loop at step %d, and asks the others to stop after their next round"
                 log.warning(text, self._kv.rank, local.steps)
             if local.round_deadline is not None:  # following the heartbeats, it could be late for every round
-                target = local.schedule.grid.next_start(target - 1)
+                target = local._schedule.grid.next_start(target - 1)
         self.is_early = False
 
     def after_finish(self) -> None:
@@ -73,8 +73,8 @@ class LastStep:
 
     def check_all_close(self) -> None:
         """Raise ConfigError if the others train on. They would wait for this worker's round, and it for them."""
-        local, schedule = self._local, self._local.schedule
-        if self._kv.num_workers == 1 or local.is_behind or self._finishes:
+        local, schedule = self._local, self._local._schedule
+        if self._kv.num_workers == 1 or local._is_behind or self._finishes:
             return
         step = local.steps
         while (furthest := self._furthest(step, "close")) > step:

@@ -38,6 +38,8 @@ MODULES = {
 """The public names of each module. () stands for its `__all__`, or else all that it defines."""
 NOT_CALLED_BY_USERS = ("GossipStore", "Handle", "KVStoreBackend")
 """Only the stores and Ray make these, so their constructors are not public."""
+PLUMBING = "for the framework bindings"
+"""A member whose docstring says so is not recorded. Lines of earlier releases stay. Give new ones private names."""
 
 
 def parameters_of(thing: Any) -> list[str] | None:
@@ -66,6 +68,8 @@ def python_lines(path: str, thing: Any) -> Iterator[str]:
         owners = [base for base in thing.__mro__ if base.__module__.startswith("kvstore")]
     for name in {name for owner in owners for name in vars(owner) if not name.startswith("_")}:
         member = getattr(thing, name)
+        if PLUMBING in (inspect.getdoc(member) or ""):
+            continue
         if not (inspect.isclass(thing) and inspect.isclass(member)):
             yield from python_lines(f"{path}.{name}", member)
 

@@ -386,7 +386,7 @@ class LocalSteps:
     def share_samples(
         self, size: int | Stream, seed: int, per_step: int, settings: DataSettings | None = None
     ) -> Samples:
-        """Let the rounds divide a stream, or so many samples. Scripts use `share_data` or `ElasticSampler`."""
+        """Let the rounds divide a stream, or so many samples, for the framework bindings. Scripts use `share_data`."""
         replica = self._layout.replica
         self._steps.samples = start_sharing(replica, self._link, size, seed, per_step, settings, bool(self._balance))
         return self._steps.samples

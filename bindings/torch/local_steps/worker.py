@@ -161,7 +161,7 @@ class Worker:
 
     @property
     def schedule(self) -> Schedule:
-        return self._local.schedule
+        return self._local._schedule
 
     @property
     def syncs_next(self) -> bool:
@@ -281,7 +281,7 @@ class Worker:
         stoppers = [rank for rank, stops in self.facts.received(Fact.STOP).items() if stops]
         if stoppers:
             log.warning("the job stops at step %d, because rank %d has ended its loop", self.steps, stoppers[0])
-        self._local.catch_up(self._tensors())
+        self._local._catch_up_if_behind(self._tensors())
         self._last_step.reach(idle_step)
         self._byte_counts = None
         self._before_round()
@@ -442,7 +442,7 @@ class Worker:
         self.facts.set(Fact.STOP, self._last_step.is_early)
         self.description.forget_weights(self._frozen.modified.known)
         if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
-            self._local.advisor.last_step = self.ledger.reader.ledger.plan.end
+            self._local._advisor.last_step = self.ledger.reader.ledger.plan.end
 
     def _after_round(self) -> None:
         was_left_out = self._local.times_left_out > self._times_left_out

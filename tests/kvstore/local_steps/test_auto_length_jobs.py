@@ -35,7 +35,7 @@ class Auto(Trainer):
         self.lengths = {}
 
     def step(self):
-        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local.schedule.fragments
+        self.clock.flight = (9 if self.local.steps < 150 else 0.3) / self.local._schedule.fragments
         super().step()
         self.lengths[self.local.steps] = self.local.sync_every
 
@@ -143,7 +143,7 @@ def test_a_second_run_measures_its_own_rounds(make_job, clock):
 def test_format_1_of_the_saved_state_is_read(tmp_path):
     local = loaded('{"format":1,"agreement":[36,12,21,24,0,0,2]}', tmp_path / "store")
     local.steps = 36
-    assert (local.sync_every, local.schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
+    assert (local.sync_every, local._schedule.auto.fragments_at(36), local.kvstore.user_state) == (21, 3, {})
     with pytest.raises(CheckpointError, match="sync_every"):
         loaded('{"format":2}', tmp_path / "store")
 
