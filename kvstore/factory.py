@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar, overload
 from weakref import WeakValueDictionary
 
+from kvstore.base import BaseStore
 from kvstore.config import ENVIRONMENT, REQUIRED, REQUIRED_FOR_GOSSIP, Config, read_config, set_log_level
 from kvstore.errors import (
     ClosedError,
@@ -19,7 +20,7 @@ from kvstore.errors import (
     public,
 )
 from kvstore.shared_types import Role
-from kvstore.store import BaseStore, KVStore
+from kvstore.store import KVStore
 
 if TYPE_CHECKING:
     from kvstore.gossip.store import GossipStore

@@ -43,7 +43,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
 }
 
 LAYERS = (
-    ("errors",),
+    ("errors", "torch_internals"),
     ("shared_types", "units"),
     ("validation",),
     ("config",),
@@ -83,6 +83,11 @@ SEARCHES = {
     "kvstore/compat/trainer_search.py": {"bindings/huggingface/base.py"},
 }
 """The modules that search on behalf of programs of earlier releases, and the modules that call each."""
+
+NOT_OF_FRAMEWORKS = ("_asdict", "_fields", "_replace", "_exit", "_gradkv", "_kvstore_c")
+"""Public names of the standard library, and names that we give to files."""
+FRAMEWORK_OBJECT = re.compile(r"(.*\._?)?(trainer|accelerator|strategy|ddp)|(torch|dist|nn)(\..*)?")
+"""Assigning to an attribute of one of these is a patch."""
 
 HEAVY = ("numba", "torch", "jax", "ray", "cupy", "click", "rich", "matplotlib", "safetensors")
 UNSAFE_MODULES = ("pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle")
@@ -298,6 +303,118 @@ def test_bindings_and_local_steps_use_no_private_member_of_a_store() -> None:
         if isinstance(node, ast.Attribute) and private.fullmatch(ast.unparse(node))
     ]
     assert found == []
+
+
+def is_private(name: str) -> bool:
+    return re.fullmatch(r"_[a-zA-Z]\w*", name) is not None and name not in NOT_OF_FRAMEWORKS
+
+
+def is_on_self(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and ast.unparse(node.value) in ("self", "cls", "super()")
+
+
+@cache
+def defined_names(tree: ast.AST) -> set[str]:
+    names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            names.add(node.name)
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            names.add(node.id)
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and is_on_self(node):
+            names.add(node.attr)
+    return names
+
+
+def private_names(node: ast.AST) -> Iterator[str]:
+    """The private members that this code names on other objects than `self`: as attributes, imports or strings."""
+    paths, children = [], list(ast.iter_child_nodes(node))
+    match node:
+        case ast.Attribute(attr=name) if is_private(name) and not is_on_self(node):
+            paths = [name]
+        case ast.Constant(value=str(text)) if re.fullmatch(r"[\w.]+", text):
+            paths = [text]
+        case ast.alias(name=path) | ast.ImportFrom(module=str(path)):
+            paths = [path]
+        case ast.JoinedStr() | ast.Call(func=ast.Attribute(attr="endswith")):  # their strings are parts of words
+            children = [child for child in children if not isinstance(child, ast.Constant | ast.Tuple)]
+        case ast.FunctionDef(name="__getstate__"):  # its strings name the members of `self`
+            children = []
+    for path in paths:
+        yield from filter(is_private, path.split("."))
+    for child in children:
+        yield from private_names(child)
+
+
+def patches(tree: ast.AST) -> Iterator[str]:
+    for node in ast.walk(tree):
+        match node:
+            case (
+                ast.Call(func=ast.Attribute(attr="set" | "wrap"), args=[_, _, _])
+                | ast.Call(func=ast.Name(id="setattr" | "delattr" | "view_of"))
+                | ast.Attribute(attr="__class__", ctx=ast.Store())
+            ):
+                yield ast.unparse(node)
+            case ast.Assign(targets=[ast.Attribute(value=owner)]) if FRAMEWORK_OBJECT.fullmatch(ast.unparse(owner)):
+                yield ast.unparse(node)
+
+
+@cache
+def internals() -> tuple[Module, ...]:
+    return tuple(module for module in product() if module.path.endswith("internals.py"))
+
+
+@cache
+def known_members() -> set[str]:
+    return {name for module in internals() for name in private_names(module.tree)}
+
+
+def own_names(module: Module) -> set[str]:
+    """The names that this module defines, or one of ours that it imports, also through a package."""
+    modules = {other.name: other for other in product()}
+    names = set(defined_names(module.tree))
+    for target in {found.target for found in imports(module)} & modules.keys():
+        imported = modules[target]
+        names |= own_names(imported) if imported.path.endswith("/__init__.py") else defined_names(imported.tree)
+    return names
+
+
+def uses_of_internals(module: Module) -> list[str]:
+    """An object's class is unknown here. So a name counts as ours if we define it, and no framework is known to."""
+    foreign = set(private_names(module.tree)) - (own_names(module) - known_members())
+    return [*sorted(foreign), *patches(module.tree)]
+
+
+@pytest.mark.parametrize(
+    "code",
+    ["ddp._new", "self._ddp._new()", "f'{ddp._new}'", "getattr(ddp, '_new', None)", "hasattr(ddp, '_new')",
+     "vars(ddp).get('_new')", "MEMBER = 'fit_loop._new'", "import torch._new", "from torch._new import a",
+     "from torch import _new", "self._timeout = options._timeout", "run.set(args, 'seed', 0)",
+     "Patches().wrap(model, 'forward', f)", "setattr(model, name, f)", "self._trainer.log = f", "dist.barrier = f",
+     "mesh.__class__ = Other"],
+)  # fmt: skip
+def test_a_use_of_internals_is_recognized(code: str) -> None:
+    harmless = "self._own = other._own; name.endswith('_async'); facts.set(fact, 0)\n"
+    module = Module("bindings/new.py", "kvstore.bindings.new", ast.parse(harmless + code))
+    assert len(uses_of_internals(module)) == 1
+
+
+def test_private_members_and_patches_of_frameworks_are_in_their_internals() -> None:
+    found = {}
+    for module in set(product()) - set(internals()):
+        meets_frameworks = module.folder == "bindings" or "torch" in (ROOT / module.path).read_text().lower()
+        if meets_frameworks and (uses := uses_of_internals(module)):
+            found[module.path] = uses
+    del found["bindings/frameworks/patches.py"]  # it implements patching
+    del found["bindings/huggingface/known_trainers.py"]  # it lists methods that subclasses may override
+    assert found == {}
+
+
+def test_each_table_of_internals_has_all_its_private_members() -> None:
+    assert internals()
+    for module in internals():
+        listed = set(re.findall(r"\w+", ast.get_docstring(module.tree)))
+        assert set(private_names(module.tree)) - listed == set(), module.path
 
 
 def inspections(tree: ast.AST) -> set[str]:

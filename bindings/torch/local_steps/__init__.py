@@ -9,7 +9,7 @@ its shard.
 |---|---|
 | `binding` | the public class, which every process has |
 | `layout` | decides which processes form replicas, and which are workers |
-| `wrappers` | the DDP wrappers and FSDP2 sharding of a model; narrows DDP to a replica |
+| `wrappers` | the DDP wrappers and FSDP2 sharding of a model; checks that they can form replicas |
 | `exclusion` | finds the tensors that DDP leaves to each rank |
 | `optimizers` | the inner optimizers |
 | `replica` | collectives within a replica |

@@ -27,6 +27,7 @@ import torch.distributed as dist
 from kvstore import joined, store_name
 from kvstore.bindings.torch.communication.launched import worker_name
 from kvstore.bindings.torch.communication.store import Store, open_store
+from kvstore.bindings.torch.internals import narrow
 from kvstore.bindings.torch.local_steps import wrappers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.model.parameters import Parameters, refused
@@ -284,7 +285,7 @@ class Layout:
                 backend = None if ddp.process_group == dist.group.WORLD else dist.get_backend(ddp.process_group)
                 self._narrow_group = new_subgroups(self._replicas, group_timeout(ddp.process_group), backend)
                 self._log_narrowing(size)
-            wrappers.narrow(ddp, self._narrow_group)
+            narrow(ddp, self._narrow_group)
             self._narrowed_wrappers.add(ddp)
         self._seen_wrappers.update(new)
         shared_by = max((len(wrappers.ranks_of(ddp)) for ddp in new), default=1)

@@ -1,4 +1,4 @@
-"""The DDP wrappers and the FSDP2 sharding of a model, and how a DDP's all-reduce is narrowed to one replica."""
+"""The DDP wrappers and the FSDP2 sharding of a model, and whether DDP's all-reduce can be narrowed to one replica."""
 
 from __future__ import annotations
 
@@ -108,15 +108,6 @@ def _refuse_hook(name: str) -> None:
         "machines in every step. Remove the hook, since LocalSteps compresses its own traffic, or give both DDP and "
         "the hook the process group of one machine. If the wrapper is no longer used, delete it"
     )
-
-
-def narrow(ddp: Any, group: Any) -> None:
-    """Move all collectives of a wrapper to `group`: gradients, buffers, unused parameters and the bucket order."""
-    ddp.process_group = group
-    ddp.reducer._update_process_group(group)
-    # DDP refuses to be copied or pickled unless it uses the default group. `dict` is a no-op that any process can
-    # unpickle. As before, a copy uses the default group.
-    ddp._check_default_group = dict
 
 
 def sharding_ranks(parameters: Parameters) -> list[int]:

@@ -4,6 +4,7 @@ import signal
 from datetime import timedelta
 from unittest import mock
 
+import fallbacks
 import life_cycles
 import lightning.pytorch as pl
 import pytest
@@ -277,6 +278,10 @@ def check_only_weights_that_differ_are_sent_at_the_start():
 
 def check_a_changed_lightning_is_refused():
     life_cycles.changed_lightning(make)
+
+
+def check_broadcasts_stay_if_lightning_lacks_their_members():
+    fallbacks.broadcasts_stay()
 
 
 def check_an_optimizer_that_replaces_the_first_is_passed_on():
