@@ -2,6 +2,7 @@
 
 Without that option every worker sees all GPUs, as under torchrun, since a program may choose `cuda:{rank}` itself or
 use several. `LOCAL_RANK` is never set: Hugging Face's accelerate would take it as the sign of a process group.
+Nor are `RANK` and `WORLD_SIZE`, with which many scripts and frameworks would try to start one.
 """
 
 from __future__ import annotations
