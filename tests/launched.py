@@ -104,6 +104,13 @@ class Commands(ExitStack):
         return self.start_joiner(token, [sys.executable, "-uc", program], options.split(), **variables)
 
 
+def run_to_end(*words, timeout=240, **variables):
+    """Return the output of any command, which gets `VARIABLES` and must end well."""
+    with Commands() as commands:
+        commands.LIMIT = timeout
+        return commands.start(*words, **VARIABLES | variables).finish()
+
+
 def torchrun(python, processes):
     """Return the command that runs a Python program in a process group on this machine."""
     options = ["--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", str(processes), "--no-python"]

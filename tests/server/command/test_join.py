@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -27,6 +26,7 @@ from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.join import gossip_warning, launcher_timeout
 from kvstore.server.launch.remote_workers import RemoteWorkers
 from kvstore.server.launch.token import write_token
+from tests.launched import Command, Commands, finish_all
 
 JOB = {
     "DMLC_PS_ROOT_URI": "10.0.0.1", "DMLC_PS_ROOT_PORT": "9091", "DMLC_NUM_WORKER": "4", "DMLC_NUM_SERVER": "2",
@@ -88,37 +88,18 @@ with kvstore.create("dist_sync") as kv:
 """
 
 
-def read_until(process: subprocess.Popen[str], pattern: str) -> str:
-    assert process.stdout is not None
-    printed = ""
-    while not (found := re.search(pattern, printed)):
-        line = process.stdout.readline()
-        assert line, printed
-        printed += line
-    return found[0]
-
-
 @contextmanager
-def job(program: str, *options: str) -> Iterator[tuple[subprocess.Popen[str], subprocess.Popen[str]]]:
-    """`launch` and `join`. Another address of loopback, and TCP in place of shared memory, stand for a machine."""
-    server, worker = [sys.executable, "-m", "kvstore.server"], ["--", sys.executable, "-uc", program]
-    pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    launch = [*server, "launch", "-n", "2", "--remote-workers", "1", "--host", "127.0.0.2", *options, *worker]
-    with subprocess.Popen(launch, **pipes) as launcher:
-        join = [*server, "join", read_until(launcher, r"gradkv3_\S+"), *worker]
-        with subprocess.Popen(join, env={**os.environ, "KVSTORE_TRANSPORT": "tcp"}, **pipes) as joined:
-            try:
-                yield launcher, joined
-            finally:
-                launcher.kill()
-                joined.kill()
+def job(program: str, *options: str) -> Iterator[tuple[Command, Command]]:
+    """`launch` and `join`. Another address of loopback stands for a machine."""
+    with Commands() as commands:
+        launcher, token = commands.launch(" ".join(["--host", "127.0.0.2", *options]), program)
+        yield launcher, commands.join("", token, program)
 
 
 @pytest.mark.slow
 def test_a_worker_joins_by_the_printed_command() -> None:
-    with job(WORKER) as (launcher, joined):
-        outputs = [process.communicate(timeout=60)[0] for process in (launcher, joined)]
-    assert (launcher.returncode, joined.returncode) == (0, 0), outputs
+    with job(WORKER) as machines:
+        outputs = finish_all(machines)
     here, there = (json.loads(text.partition("result ")[2].splitlines()[0]) for text in outputs)
     assert (here, there) == ([0, [11.0]], [1, [11.0]])
 
@@ -138,8 +119,9 @@ signal.pause()
 """
 
 
-def child(parent: subprocess.Popen[str], role: str) -> psutil.Process:
-    return next(child for child in psutil.Process(parent.pid).children() if child.environ().get("DMLC_ROLE") == role)
+def child(parent: Command, role: str) -> psutil.Process:
+    children = psutil.Process(parent.process.pid).children()
+    return next(child for child in children if child.environ().get("DMLC_ROLE") == role)
 
 
 @pytest.mark.slow
@@ -148,16 +130,17 @@ def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> 
         launcher,
         joined,
     ):
-        assert read_until(joined, "result.*") == "result 1 False 0 [-6.]"
-        assert "gradkv3_" not in str(psutil.Process(joined.pid).cmdline()), "other users could read the token"
+        assert joined.expect("result.*")[0] == "result 1 False 0 [-6.]"
+        assert "gradkv3_" not in str(psutil.Process(joined.process.pid).cmdline()), "other users could read the token"
         child(joined, "worker").kill()
-        assert read_until(joined, "result.*") == "result 1 True 3 [-6.]"
+        assert joined.expect("result.*")[0] == "result 1 True 3 [-6.]"
         child(launcher, "server").send_signal(signal.SIGINT)  # which lets it finish its snapshot
-        assert read_until(joined, "result.*") == "result 1 False 2 [-6.]"
+        assert joined.expect("result.*")[0] == "result 1 False 2 [-6.]"
         worker = child(joined, "worker")
-        launcher.send_signal(signal.SIGINT)
-        here, there = (process.communicate(timeout=30)[0] for process in (launcher, joined))
-    assert (launcher.returncode, joined.returncode, worker.is_running()) == (130, 130, False)
+        launcher.printed = joined.printed = ""  # only what follows the signal counts
+        launcher.process.send_signal(signal.SIGINT)
+        here, there = launcher.finish(130), joined.finish(130)
+    assert not worker.is_running()
     assert "stopping the job: stopped by SIGINT" in there
     assert all("interrupted at <string>" in text and "Traceback" not in text for text in (here, there)), here + there
 
@@ -199,10 +182,10 @@ raise SystemExit(7)
 )
 def test_workers_that_failed_have_not_left(workers: str, code: int, verdict: str) -> None:
     with job(OUTLIVES_THE_SCHEDULER, "-n", workers) as (launcher, joined):
-        here, _ = (process.communicate(timeout=30)[0] for process in (launcher, joined))
+        here = launcher.finish(code)
+        joined.finish(7)
     assert here.splitlines()[-2] == f"gradkv: {verdict}"
     assert re.match(f"gradkv: the job lost .*worker {int(workers) - 1} on ", here.splitlines()[-1])
-    assert (launcher.returncode, joined.returncode) == (code, 7)
 
 
 @pytest.mark.slow

@@ -8,9 +8,7 @@ import os
 import sys
 from pathlib import Path
 
-from tests.launched import GRADKV, TOKEN, Commands
-
-VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+from tests.launched import Commands, finish_all, torchrun
 
 
 def run_machines(python, program, folder, sizes, *arguments, options=()):
@@ -21,26 +19,19 @@ def run_machines(python, program, folder, sizes, *arguments, options=()):
 
     def command(number):
         (own := folder / f"machine{number}").mkdir(exist_ok=True)
-        script = [*python, str(program), str(own), *arguments]
         if sizes[number] is None:
-            return script
-        torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--no-python"]
-        return [*python, *torchrun, "--nproc-per-node", str(sizes[number]), *script]
+            return [*python, program, own, *arguments]
+        return [*torchrun(python, sizes[number]), program, own, *arguments]
 
     count = len(sizes)
-    job = ["-n", str(count), "--remote-workers", str(count - 1), "--host", "127.0.0.1", "--dashboard", "off", *options]
+    job = ["-n", count, "--remote-workers", count - 1, "--host", "127.0.0.1", *options]
     with Commands() as commands:
         commands.LIMIT = 240
-        machines = [commands.start(*GRADKV, "launch", *job, "--", *command(0), **VARIABLES)]
-        token = machines[0].expect(TOKEN)[0]
+        machines = [commands.start_launcher(job, command(0))]
         for number in range(1, count):
-            join = [*GRADKV, "join", token, "--", *command(number)]
-            machines.append(commands.start(*join, KVSTORE_TRANSPORT="tcp", **VARIABLES))
+            machines.append(commands.start_joiner(machines[0].token, command(number)))
             machines[-1].expect("starting worker")  # so that the machines get their ranks in order
-        for machine in machines:
-            machine.printed += machine.process.stdout.read()
-        outputs = [machine.printed for machine in machines]
-        assert [machine.process.wait() for machine in machines] == [0] * count, "\n".join(outputs)
+        outputs = finish_all(machines)
     reports = [json.loads(path.read_text()) for path in folder.glob("machine*/report*.json")]
     assert len(reports) == sum(size or 1 for size in sizes)
     assert all(report == reports[0] for report in reports), reports

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,6 +11,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import average_shards  # noqa: E402
 from kvstore.errors import ParameterError  # noqa: E402
+from tests.launched import run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -187,13 +186,9 @@ for _ in range(2 - rank.bit_length()):
 
 
 def test_machines_train_as_one_process_does(tmp_path: Path, preloaded: list[str]) -> None:
-    environment, program = {**os.environ, "OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy"}, tmp_path / "devices.py"
+    program = tmp_path / "devices.py"
     program.write_text(DEVICES)
-    ran = subprocess.run(
-        [*preloaded, str(program), str(tmp_path)], env=environment, capture_output=True, text=True, timeout=120,
-        check=False,
-    )  # fmt: skip
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_to_end(*preloaded, program, tmp_path)
     first, *others = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(4))
     assert others == [first] * 3, "the weights differ"
     assert first["fp16"][0] < 1e-3 < first["auto"][0], "what one process learns, but for rounding and for compression"

@@ -1,9 +1,6 @@
 """A replica that is left out of a round trains on: its optimizer and buffers are repaired too."""
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +10,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.local_steps.settings import OUTLIER_FACTOR  # noqa: E402
 from scripts.tools.pseudo_gradient_norms import SCENARIOS, largest_ratio  # noqa: E402
+from tests.launched import GRADKV, run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -54,12 +52,9 @@ def test_healthy_workers_stay_far_below_the_default_factor(scenario):
 
 def test_three_replicas_of_two_processes_with_loader_processes(tmp_path, preloaded):
     """Replica 1 gets NaN in its second round. Each of the six processes reports its samples."""
-    launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "3", "--"]
-    command = [*launch, *preloaded, str(Path(__file__).with_name("faulty_replica.py")), str(tmp_path)]
-    variables = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}
-    ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=240, check=False)
-    output = ran.stdout + ran.stderr
-    assert ran.returncode == 0 and "worker 1 was left out of a round at step 8" in output, output
+    program = str(Path(__file__).with_name("faulty_replica.py"))
+    output = run_to_end(*GRADKV, "launch", "-n", "3", "--", *preloaded, program, tmp_path)
+    assert "worker 1 was left out of a round at step 8" in output, output
     results = [json.loads((tmp_path / f"result{rank}").read_text()) for rank in range(6)]
     assert [result["left_out"] for result in results] == [0, 0, 1, 1, 0, 0]
     assert len({result["weights"] for result in results}) == 1

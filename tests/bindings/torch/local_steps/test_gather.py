@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 import time
 from datetime import timedelta
@@ -16,6 +15,7 @@ from kvstore.bindings.torch.checkpoint import gather  # noqa: E402
 from kvstore.bindings.torch.ddp import channel  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.streams import connect  # noqa: E402
+from tests.launched import run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -75,11 +75,8 @@ def main(folder):
 @pytest.fixture(scope="module")
 def ranks(preloaded, tmp_path_factory):
     folder = tmp_path_factory.mktemp("gather")
-    env = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-    ran = subprocess.run(
-        [*preloaded, __file__, folder], env=env, capture_output=True, text=True, timeout=240, check=False
-    )
-    assert len(list(folder.glob("*.json"))) == 3, ran.stdout + ran.stderr
+    output = run_to_end(*preloaded, __file__, folder)
+    assert len(list(folder.glob("*.json"))) == 3, output
     return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(3)]
 
 

@@ -1,8 +1,5 @@
 """`LocalSteps` with DDP or FSDP2 within machines. machines.py has the checks."""
 
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,18 +9,17 @@ pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[to
 from kvstore.bindings.torch.local_steps.layout import split
 from kvstore.compat.discovery import instances_of
 from kvstore.errors import ParameterError
+from tests.launched import GRADKV, run_to_end
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = str(Path(__file__).with_name("machines.py"))
 
 
-@pytest.mark.parametrize("launcher", [[], [sys.executable, "-m", "kvstore.server", "launch", "-n", "2", "--"]])
+@pytest.mark.parametrize("launcher", [[], [*GRADKV, "launch", "-n", "2", "--"]])
 def test_two_machines_with_two_processes_each(tmp_path, preloaded, launcher):
-    variables = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}
-    command = [*launcher, *preloaded, PROGRAM, str(tmp_path), *(["nested"] if launcher else [])]
-    ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=240, check=False)
-    assert (ran.returncode, len(list(tmp_path.glob("done*")))) == (0, 4), ran.stdout + ran.stderr
+    output = run_to_end(*launcher, *preloaded, PROGRAM, tmp_path, *(["nested"] if launcher else []))
+    assert len(list(tmp_path.glob("done*"))) == 4, output
 
 
 def test_replicas_are_machines_unless_there_is_one_or_a_size_is_given():

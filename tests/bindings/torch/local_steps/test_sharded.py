@@ -4,7 +4,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -13,19 +12,15 @@ import pytest
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
+from tests.launched import GRADKV, VARIABLES, run_to_end
 
 pytestmark = pytest.mark.slow
 
 JOB, ELASTIC = Path(__file__).with_name("sharded_job.py"), Path(__file__).with_name("sharded_elastic.py")
-GRADKV = [sys.executable, "-m", "kvstore.server"]
-VARIABLES = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}
 
 
 def launch(options, command, machines):
-    variables = os.environ | VARIABLES | {"MACHINES": machines}
-    command = [*GRADKV, "launch", *options, "--", *map(str, command)]
-    ran = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=600, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    run_to_end(*GRADKV, "launch", *options, "--", *command, timeout=600, MACHINES=machines)
 
 
 def results(folder):

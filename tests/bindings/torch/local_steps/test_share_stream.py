@@ -1,9 +1,6 @@
 """`LocalSteps.share_data` with a sharded stream, in jobs of threads."""
 
 import json
-import os
-import subprocess
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
@@ -25,6 +22,7 @@ from datasets.distributed import split_dataset_by_node  # noqa: E402
 from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from tests.launched import GRADKV, run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -318,12 +316,9 @@ def test_replicas_without_samples_warn_once_and_train(make_job, caplog):
 
 def test_replicas_of_two_processes_and_of_one(tmp_path, preloaded):
     """Replica 1 gets NaN in its second round. Each of the five processes reports its samples."""
-    launch = [sys.executable, "-m", "kvstore.server", "launch", "-n", "3", "--"]
-    command = [*launch, *preloaded, str(Path(__file__).with_name("stream_replica.py")), str(tmp_path)]
-    variables = {"OMP_NUM_THREADS": "1", "KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo"}
-    ran = subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, timeout=240, check=False)
-    output = ran.stdout + ran.stderr
-    assert ran.returncode == 0 and "worker 1 was left out of a round at step 8" in output, output
+    program = str(Path(__file__).with_name("stream_replica.py"))
+    output = run_to_end(*GRADKV, "launch", "-n", "3", "--", *preloaded, program, tmp_path)
+    assert "worker 1 was left out of a round at step 8" in output, output
     results = [json.loads((tmp_path / f"result{rank}").read_text()) for rank in range(5)]
     assert len({(result["epoch"], len(result["seen"])) for result in results}) == 1 and results[0]["epoch"] >= 1
     for result in results[2:4]:
