@@ -33,7 +33,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from kvstore.bindings.frameworks.patches import Patches, changed, fall_back_to_broadcast, first_missing, require
+from kvstore.bindings.frameworks.patches import Patches, fall_back_to_broadcast, first_missing, require
 from kvstore.bindings.frameworks.wrappers import ddp_around
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.ddp.wrapping import synchronize, synchronize_unwrapped, without_broadcast
@@ -202,14 +202,9 @@ def without_callback(callback: Any, function: Callable[..., Any], trainer: Any, 
         return function(trainer, *arguments)
 
 
-def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool], is_required: bool) -> None:
-    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds.
-
-    `is_required`: ranks take different numbers of batches, so the broadcast would hang instead of only taking time.
-    """
+def broadcast_sigterm_only_if(patches: Patches, trainer: Any, condition: Callable[[], bool]) -> None:
+    """Skip the broadcast that checks for SIGTERM before a batch, unless `condition` holds."""
     if missing := first_missing(trainer, "fit_loop.epoch_loop._broadcast_sigterm_tensor"):
-        if is_required:
-            raise changed(_package(trainer), missing)
         warn_of_missing(_package(trainer), missing, "all machines may wait for each other before every batch")
         return
     patches.wrap(trainer.fit_loop.epoch_loop, "_broadcast_sigterm_tensor", lambda method: condition() and method())

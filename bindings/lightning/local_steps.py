@@ -165,10 +165,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         # No hook of ours runs between EarlyStopping and ModelCheckpoint.
         internals.before_collective_save(self._patches, trainer, lambda: self._finish_if_stopping(trainer))
         internals.broadcast_sigterm_only_if(
-            self._patches,
-            trainer,
-            lambda: cycle.local.steps + 1 == cycle.local.next_round,
-            is_required=bool(cycle.uneven_settings) and cycle.local.group_spans_replicas,
+            self._patches, trainer, lambda: cycle.local.steps + 1 == cycle.local.next_round
         )
         return True
 

@@ -11,19 +11,20 @@ from kvstore.bindings.lightning import LocalStepsCallback
 from kvstore.errors import NotSupportedError
 
 
-def check_without(owner, member, **needing_it):
+def check_without(owner, member):
     with mock.patch.object(torch_internals, "log") as log, pytest.MonkeyPatch.context() as patch:
         patch.delattr(owner, member)
         for _ in range(2):
             check_one_trained_model(fit(LocalStepsCallback(sync_every=2), max_steps=2))
         (warning,) = log.warning.call_args_list
         assert member in str(warning)
-        with pytest.raises(NotSupportedError, match=member):
-            fit(LocalStepsCallback(sync_every=2, **needing_it), max_steps=2)
 
 
 def broadcasts_stay():
-    check_without(ddp, "_sync_module_states", exclude="head")
+    check_without(ddp, "_sync_module_states")
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(NotSupportedError, match="_sync_module_states"):
+        patch.delattr(ddp, "_sync_module_states")
+        fit(LocalStepsCallback(exclude="head"), max_steps=1)  # the broadcast would overwrite each rank's own head
 
     # Lightning's own loop calls this one, as it would under a new name.
     loop, member = type(make_trainer([]).fit_loop.epoch_loop), "_broadcast_sigterm_tensor"
@@ -34,4 +35,4 @@ def broadcasts_stay():
             advance(self, fetcher)
 
     with mock.patch.object(loop, "advance", advance_with_broadcast):
-        check_without(loop, member, balance=True)
+        check_without(loop, member)
