@@ -21,8 +21,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.runtime.thread import avoid_preempting
+from kvstore.server.process import MALLOC_ENVIRONMENT
 from scripts.tools.fake_cuda import counters
-from tests.preloaded import SEED, python
+from tests.preloaded import GC_THRESHOLD, SEED, python
 
 QUICK = "not slow and not gpu"
 """What `scripts/test` selects by default."""
@@ -30,8 +32,8 @@ NOT_QUICK = re.compile(r"^pytestmark = (.|\n )*pytest\.mark\.(slow|gpu)", re.MUL
 """Matches a file that has no quick test."""
 PRELOADED = "GRADKV_TEST_PRELOADED"
 """Has the command of the fixture `preloaded`, as JSON."""
-GC_THRESHOLD = 50_000
-"""New objects between two garbage collections. With Python's default, imports and simulations collect all the time."""
+LONG = ("scripts", "spot", "saves", "combinations", "cuda", "server/command", "server/launch")
+"""Folders whose tests come first, so that at the end no process waits for another's last file."""
 MANY_SEEDS = 2
 """Of a test that is repeated for many values of `seed`, so many are quick, and the others slow."""
 
@@ -43,6 +45,10 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
         path = str(config.rootpath), os.environ.get("PYTHONPATH")  # the tests' programs import from `tests` too
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+        # Both are inherited, and save processor time. Where cores are scarce, a thread of gloo that preempts the owner
+        # of its lock spins. By default, malloc maps every large array afresh.
+        avoid_preempting()
+        os.environ.update(MALLOC_ENVIRONMENT)
         stack = ExitStack()
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
@@ -106,6 +112,15 @@ def _forget_global_optimizer_hooks() -> Iterator[None]:
         discovery._ACTIVE_HOOKS.clear()
 
 
+@pytest.fixture
+def default_scheduling() -> Iterator[None]:
+    """Undo `avoid_preempting` for a test, and for the threads and processes that it starts."""
+    before = os.sched_getscheduler(0)
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    yield
+    os.sched_setscheduler(0, before, os.sched_param(0))
+
+
 @pytest.fixture(scope="session")
 def preloaded() -> list[str]:
     """The command that runs a program in Python with PyTorch loaded, for the price of one import for all of them."""
@@ -144,6 +159,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _mark_further_seeds_as_slow(items)
+    long = tuple(f"tests/{folder}/" for folder in LONG)
+    items.sort(key=lambda item: not item.nodeid.startswith(long))  # a file's tests stay together: they may share a job
     gc.freeze()  # thousands of collected tests would be searched for garbage again and again
 
 

@@ -17,6 +17,7 @@ import os
 import re
 import runpy
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -28,9 +29,13 @@ from typing import Any
 
 SEED = "GRADKV_TEST_SEED"
 """The variable by which tests/conftest.py passes the run's seed to other processes."""
+GC_THRESHOLD = 50_000
+"""New objects between two garbage collections. With Python's default, imports and simulations collect all the time."""
 ALWAYS = (
+    "pytest",
     "sklearn.datasets",
     "torch._dynamo",  # by the first step of an optimizer
+    "torch.distributed.checkpoint.state_dict",
     "torch.distributed.fsdp",
     "torch.distributed.optim",
     "torch.distributed.run",
@@ -111,6 +116,7 @@ def serve(listener: socket.socket, imports: str) -> list[str]:
         preload(Path(folder, arguments[0]), imports)
         gc.freeze()  # else each program's collections would walk, and so copy, all that was imported
         if os.fork() == 0:
+            gc.set_threshold(GC_THRESHOLD)
             gc.enable()
             break
         _close(connection, files)
@@ -118,6 +124,7 @@ def serve(listener: socket.socket, imports: str) -> list[str]:
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
     listener.close()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # also if pytest was started with it ignored
     if program := os.fork():
         for file in (0, 1, 2, *files):
             os.close(file)

@@ -14,6 +14,7 @@ from kvstore.runtime.thread import avoid_preempting
 pytestmark = pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has this class of threads")
 
 
+@pytest.mark.usefixtures("default_scheduling")
 def test_this_thread_and_those_it_starts_but_no_others() -> None:
     found: list[int] = []
 

@@ -46,6 +46,7 @@ def shared(process: Any) -> int:
 
 
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
+@pytest.mark.usefixtures("default_scheduling")
 def test_a_job_on_one_machine(run_job: Any, transport: str) -> None:
     with run_job.start(rounds, 2, 1, args={"size": SIZE}, env={"KVSTORE_TRANSPORT": transport}) as job:
         job.wait_for("trained")
