@@ -15,7 +15,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -40,11 +40,59 @@ Batches: TypeAlias = list[tuple[Any, Any]]
 Fit: TypeAlias = Callable[[Batches], None]
 
 
+class Networks(torch.nn.Module):  # type: ignore[misc]
+    """An independent 64-128-10 network for each seed, in stacked parameters, so that one exchange serves them all.
+
+    SGD and these codecs treat each element on its own, so every network trains as it would alone.
+    """
+
+    def __init__(self, seeds: int) -> None:
+        super().__init__()
+        by_seed = []
+        for seed in range(seeds):
+            torch.manual_seed(seed)
+            by_seed.append([*torch.nn.Linear(64, 128).parameters(), *torch.nn.Linear(128, 10).parameters()])
+        stacked = [torch.nn.Parameter(torch.stack(same)) for same in zip(*by_seed, strict=True)]
+        self.hidden, self.hidden_bias, self.output, self.output_bias = stacked
+
+    def forward(self, images: Any) -> Any:
+        """(samples, seeds, pixels) -> (samples, classes, seeds)"""
+        hidden = torch.baddbmm(self.hidden_bias[..., None], self.hidden, images.permute(1, 2, 0)).relu()
+        return torch.baddbmm(self.output_bias[..., None], self.output, hidden).permute(2, 1, 0)
+
+
+def loss(outputs: Any, labels: Any) -> Any:
+    """The sum of the networks' mean losses."""
+    return cross_entropy(outputs, labels, reduction="sum") / len(labels)
+
+
+class Data:
+    """Each seed's split of the digits, and a worker's batches of each epoch. Tensors begin with (samples, seeds)."""
+
+    def __init__(self, seeds: int, epochs: int, rank: int, workers: int) -> None:
+        splits = [load_images("digits", seed) for seed in range(seeds)]
+        images = side_by_side(split.scaled()[0] for split in splits)
+        labels = side_by_side(split.train_labels for split in splits).long()
+        self.seeds = seeds
+        self.test_images = side_by_side(split.scaled()[1] for split in splits)
+        self.test_labels = side_by_side(split.test_labels for split in splits)
+        self.epochs: list[Batches] = []
+        columns = torch.arange(seeds)
+        for epoch in range(epochs):
+            orders = [shards(len(images), BATCH, rank, workers, seed, epoch) for seed in range(seeds)]
+            steps = map(side_by_side, zip(*orders, strict=True))
+            self.epochs.append([(images[rows, columns], labels[rows, columns]) for rows in steps])
+
+
+def side_by_side(arrays: Iterable[Any]) -> Any:
+    return torch.stack([torch.from_numpy(array) for array in arrays], dim=1)
+
+
 def loop(net: Any, optimizer: Any) -> Fit:
     def fit(batches: Batches) -> None:
         for images, labels in batches:
             net.zero_grad()
-            cross_entropy(net(images), labels).backward()
+            loss(net(images), labels).backward()
             optimizer.step()
 
     return fit
@@ -52,7 +100,7 @@ def loop(net: Any, optimizer: Any) -> Fit:
 
 def by_module(net: Any, kv: Any, params: Any) -> Fit:
     """Without what `fit` shows."""
-    module = Module(net, cross_entropy, kv, params, torch.optim.SGD, SGD)
+    module = Module(net, loss, kv, params, torch.optim.SGD, SGD)
 
     def fit(batches: Batches) -> None:
         with contextlib.redirect_stdout(io.StringIO()):
@@ -79,24 +127,19 @@ BINDINGS: Mapping[str, Callable[..., Fit]] = {
 """name -> (net, store, compression) -> what trains the net on batches. `codec_hook` has no raw form: 16 bits there."""
 
 
-def train(make: Callable[[Any], Fit], seed: int, epochs: int, rank: int, workers: int) -> tuple[float, list[Any]]:
-    """Test accuracy in percent, and the weights after the first 20 steps."""
-    data = load_images("digits", seed)
-    parts = (*data.scaled(), data.train_labels, data.test_labels)
-    images, test_images, labels, test_labels = (torch.from_numpy(part) for part in parts)
-    torch.manual_seed(seed)
-    net = torch.nn.Sequential(torch.nn.Linear(64, 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
+def train(make: Callable[[Any], Fit], data: Data) -> tuple[list[float], Any]:
+    """For each seed the test accuracy in percent, and a row with the weights after the first 20 steps."""
+    net = Networks(data.seeds)
     fit = make(net)
-    early: list[Any] = []
-    for epoch in range(epochs):
-        batches = [
-            (images[part], labels[part].long()) for part in shards(len(images), BATCH, rank, workers, seed, epoch)
-        ]
+    early = None
+    for batches in data.epochs:
         fit(batches[:FIRST])
-        early = early or [weight.detach().clone() for weight in net.parameters()]
+        if early is None:
+            early = torch.cat([weight.detach().flatten(1) for weight in net.parameters()], dim=1)
         fit(batches[FIRST:])
     with torch.no_grad():
-        return 100 * float((net(test_images).argmax(1) == test_labels).float().mean()), early
+        is_right = net(data.test_images).argmax(1) == data.test_labels
+    return (100 * is_right.float().mean(0)).tolist(), early
 
 
 def work(path: Path, seeds: int, epochs: int) -> None:
@@ -105,21 +148,14 @@ def work(path: Path, seeds: int, epochs: int) -> None:
     kv = kvstore.create("dist_sync")
     rendezvous = f"file://{path}.rendezvous"
     torch.distributed.init_process_group("gloo", init_method=rendezvous, rank=kv.rank, world_size=kv.num_workers)
-    found: dict[str, list[list[float]]] = {}
-    for seed in range(seeds):
-        alone, wanted = train(
-            lambda net: loop(net, torch.optim.SGD(net.parameters(), **SGD)), seed, epochs, rank=0, workers=1
-        )
-        found.setdefault(ONE_PROCESS, []).append([alone, alone, 0.0])
-        for name, binding in BINDINGS.items():
-            accuracies, difference = [], 0.0
-            for params in (None, TWO_BIT):
-                make = partial(binding, kv=kv, params=params)
-                accuracy, early = train(make, seed, epochs, kv.rank, kv.num_workers)
-                accuracies.append(accuracy)
-                if params is None:
-                    difference = max(float((a - b).abs().max()) for a, b in zip(early, wanted, strict=True))
-            found.setdefault(name, []).append([*accuracies, difference])
+    joint, own = Data(seeds, epochs, rank=0, workers=1), Data(seeds, epochs, kv.rank, kv.num_workers)
+    alone, wanted = train(lambda net: loop(net, torch.optim.SGD(net.parameters(), **SGD)), joint)
+    found = {ONE_PROCESS: [(accuracy, accuracy, 0.0) for accuracy in alone]}
+    for name, binding in BINDINGS.items():
+        raw, early = train(partial(binding, kv=kv, params=None), own)
+        compressed, _ = train(partial(binding, kv=kv, params=TWO_BIT), own)
+        differences = (early - wanted).abs().amax(1).tolist()
+        found[name] = list(zip(raw, compressed, differences, strict=True))
     if kv.rank == 0:
         path.write_text(json.dumps(found))
     torch.distributed.destroy_process_group()
