@@ -110,6 +110,7 @@ JOBS = {
             *runs(["Lightning"], [BALANCE_GROUP], "balance .* process group spans them", **BALANCED),
             *runs(["Lightning"], [DEADLINE_GROUP], "round_deadline .* process group spans them", **LATE),
             *runs(["compressed Lightning", "Lightning"], [FSDP_GROUP], NO_SHARDING, fsdp=True),
+            *runs(["optimizer"], [FSDP_GROUP], "is sharded.*use average_shards", fsdp=True),
         ],
         sizes=(2,),
     ),
@@ -163,11 +164,6 @@ JOBS = {
         "join", runs(EVERY_STEP, [CHECKPOINTS], "only the machines hold the weights"), "--checkpoint-dir FOLDER/saved"
     ),
     "optimizer": Job("workers", runs(["optimizer"], [PORT, SIZES]), sizes=(2, 1)),
-    "optimizer with FSDP2": Job(
-        "torchrun",
-        [Run("optimizer", [FSDP_GROUP], "is sharded.*use average_shards", {"fsdp": True})],
-        sizes=(2,),
-    ),
     "FSDP2 in one group": Job(
         "torchrun",
         [

@@ -8,11 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.launched import GRADKV, TOKEN, Commands
+from tests.launched import VARIABLES, Commands, finish_all, torchrun
 from tests.server.command.remote import ssh
 
 SCRIPT = Path(__file__).with_name("machine.py")
-VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 RATE = 0.1
 
 
@@ -64,10 +63,7 @@ class Job:
         with Commands() as commands:
             commands.LIMIT = 500
             machines = getattr(self, f"_start_by_{self.start}")(commands, python, folder)
-            for machine in machines:
-                machine.printed += machine.process.stdout.read()
-            output = "\n".join(machine.printed for machine in machines)
-            assert [machine.process.wait() for machine in machines] == [0] * len(machines), output
+            output = "\n".join(finish_all(machines))
         failures = []
         for number, run in enumerate(self.runs):
             paths = sorted(folder.glob(f"report.{number}.*"))
@@ -84,16 +80,13 @@ class Job:
             self.then.check(python, folder)
 
     def _script(self, python, folder, machine):
-        script = [*python, str(SCRIPT), str(folder)]
-        if self.sizes[machine] == 1 or self.start == "workers":
-            return script
-        torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --no-python --nproc-per-node"
-        return [*python, *torchrun.split(), str(self.sizes[machine]), *script]
+        if self.sizes[machine] > 1 and self.start != "workers":
+            python = torchrun(python, self.sizes[machine])
+        return [*python, SCRIPT, folder]
 
     def _launch(self, commands, python, folder, *options):
         flags = [flag.replace("FOLDER", str(folder)) for flag in self.flags.split()]
-        launch = [*GRADKV, "launch", "--dashboard", "off", *options, *flags]
-        return commands.start(*launch, "--", *self._script(python, folder, 0), **VARIABLES)
+        return commands.start_launcher([*options, *flags], self._script(python, folder, 0))
 
     def _start_by_torchrun(self, commands, python, folder):
         return [commands.start(*self._script(python, folder, 0), **VARIABLES)]
@@ -108,11 +101,10 @@ class Job:
         launcher = self._launch(commands, python, folder, *workers.split(), "--host", "127.0.0.1")
         if len(self.sizes) == 1:
             return [launcher]
-        token = launcher.expect(TOKEN)[0]
+        token = launcher.token
         if has_joiner:
             launcher.expect("waits for a joiner")
-        join = [*GRADKV, "join", token, "--", *self._script(python, folder, 1)]
-        return [launcher, commands.start(*join, MACHINE="remote", KVSTORE_TRANSPORT="tcp", **VARIABLES)]
+        return [launcher, commands.start_joiner(token, self._script(python, folder, 1), MACHINE="remote")]
 
     _start_by_workers = _start_by_join
 

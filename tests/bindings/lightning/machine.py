@@ -1,6 +1,6 @@
-"""The script of one machine of a launched job. Its arguments are its name and its options, as JSON.
+"""The script of one machine of a launched job. Its arguments are its name, and the options of each run as JSON.
 
-It trains in the directory NAME, and writes what each process saw to NAME/rankN.json.
+It trains in the directory NAME, and writes what each process saw to NAME/runM.rankN.json.
 """
 
 import json
@@ -15,9 +15,8 @@ import torch
 
 from kvstore.bindings.lightning import LocalStepsCallback
 
-HOME, OPTIONS = Path(sys.argv[1]), json.loads(sys.argv[2])
+HOME = Path(sys.argv[1])
 SIZE, SYNC_EVERY = 120, 3
-report = {"steps": [], "validated": [], "first_optimizer_step": None}
 
 
 class Net(pl.LightningModule):
@@ -39,28 +38,28 @@ class Net(pl.LightningModule):
         return self.layer(torch.sin(numbers[:, None] * torch.arange(8.0))).square().mean()
 
     def play_part(self, step):
-        if step == OPTIONS.get("fails_at"):
+        if step == options.get("fails_at"):
             while not list(Path("saved").glob("round-*.server-*")):
                 time.sleep(0.05)
             raise RuntimeError("pre-empted")
-        if step == OPTIONS.get("waits_at"):
+        if step == options.get("waits_at"):
             os.write(1, b"waits for a joiner\n")
             while not Path("arrived").exists():
                 time.sleep(0.05)
-        Path("arrived" if OPTIONS.get("joins") else "started").touch()
-        if "waits_at" in OPTIONS and step >= OPTIONS["waits_at"] and not Path("entered").exists():
+        Path("arrived" if options.get("joins") else "started").touch()
+        if "waits_at" in options and step >= options["waits_at"] and not Path("entered").exists():
             time.sleep(0.3)  # a joiner needs rounds to enter
-        if OPTIONS.get("joins") and len(report["steps"]) > 1:
+        if options.get("joins") and len(report["steps"]) > 1:
             Path("entered").touch()
 
     def validation_step(self, batch):
         report["validated"].append([self.current_epoch, self.global_step])
-        self.log("score", float(OPTIONS.get("improves", True) * -self.global_step), batch_size=1)
+        self.log("score", float(options.get("improves", True) * -self.global_step), batch_size=1)
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), 0.01)
         report["estimate"] = total = self.trainer.estimated_stepping_batches
-        if OPTIONS.get("interval") == "epoch":
+        if options.get("interval") == "epoch":
             return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total)
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
@@ -90,21 +89,23 @@ class Manual(Net):
 
 warnings.simplefilter("ignore")
 HOME.mkdir(exist_ok=True)
-callback = LocalStepsCallback(SYNC_EVERY, **OPTIONS.get("callback", {}))
-saver = pl.callbacks.ModelCheckpoint(
-    HOME, "{step}", auto_insert_metric_name=False, save_top_k=-1, enable_version_counter=False
-)
-callbacks = [callback, saver]
-if "improves" in OPTIONS:
-    callbacks.append(pl.callbacks.EarlyStopping("score", patience=1))
-if OPTIONS.get("averages"):
-    callbacks.append(pl.callbacks.WeightAveraging())
-trainer = pl.Trainer(
-    accelerator="cpu", devices=int(os.environ.get("LOCAL_WORLD_SIZE", 1)), callbacks=callbacks, logger=False,
-    enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0, **OPTIONS["trainer"],
-)  # fmt: skip
-loader = torch.utils.data.DataLoader(range(SIZE), batch_size=4, shuffle=True)
-net = Manual() if OPTIONS.get("manual") else Net()
-trainer.fit(net, loader, [0], ckpt_path=OPTIONS.get("ckpt_path"))
-report |= {"end": [trainer.current_epoch, trainer.global_step], "weights": net.layer.weight.tolist()}
-(HOME / f"rank{trainer.global_rank}.json").write_text(json.dumps(report))
+for run, options in enumerate(map(json.loads, sys.argv[2:])):
+    report = {"steps": [], "validated": [], "first_optimizer_step": None}
+    callback = LocalStepsCallback(SYNC_EVERY, **options.get("callback", {}))
+    saver = pl.callbacks.ModelCheckpoint(
+        HOME, "{step}", auto_insert_metric_name=False, save_top_k=-1, enable_version_counter=False
+    )
+    callbacks = [callback, saver]
+    if "improves" in options:
+        callbacks.append(pl.callbacks.EarlyStopping("score", patience=1))
+    if options.get("averages"):
+        callbacks.append(pl.callbacks.WeightAveraging())
+    trainer = pl.Trainer(
+        accelerator="cpu", devices=int(os.environ.get("LOCAL_WORLD_SIZE", 1)), callbacks=callbacks, logger=False,
+        enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0, **options["trainer"],
+    )  # fmt: skip
+    loader = torch.utils.data.DataLoader(range(SIZE), batch_size=4, shuffle=True)
+    net = Manual() if options.get("manual") else Net()
+    trainer.fit(net, loader, [0], ckpt_path=options.get("ckpt_path"))
+    report |= {"end": [trainer.current_epoch, trainer.global_step], "weights": net.layer.weight.tolist()}
+    (HOME / f"run{run}.rank{trainer.global_rank}.json").write_text(json.dumps(report))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.launched import GRADKV, TOKEN, Commands, reserved_port
+from tests.launched import Commands, finish_all, reserved_port, torchrun
 
 pytestmark = [
     pytest.mark.slow,
@@ -20,37 +20,37 @@ TWO = "-n 2 --remote-workers 1"
 
 
 class Job:
+    """A machine fits once with `options`, or once for each of `runs`, which add to the options."""
+
     def __init__(self, commands, python):
         self.commands, self.python = commands, python
 
-    def script(self, name, processes, options):
-        script = [*self.python, SCRIPT, name, json.dumps(options)]
-        if processes == 1:
-            return script
-        torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --no-python --nproc-per-node"
-        return [*self.python, *torchrun.split(), str(processes), *script]
+    def script(self, name, processes, runs, options):
+        python = self.python if processes == 1 else torchrun(self.python, processes)
+        return [*python, SCRIPT, name, *(json.dumps(options | run) for run in runs)]
 
-    def launch(self, flags, processes, **options):
+    def launch(self, flags, processes, runs=({},), **options):
         port = self.commands.enter_context(reserved_port())
-        launch = [*GRADKV, "launch", "--dashboard", "off", "--host", f"127.0.0.1:{port}", *flags.split()]
-        self.launcher = self.commands.start(*launch, "--", *self.script("first", processes, options))
-        self.token = self.launcher.expect(TOKEN)[0]
+        flags = ["--host", f"127.0.0.1:{port}", *flags.split()]
+        self.launcher = self.commands.start_launcher(flags, self.script("first", processes, runs, options))
+        self.token = self.launcher.token
 
-    def join(self, processes, **options):
-        self.joiner = self.commands.start(*GRADKV, "join", self.token, "--", *self.script("other", processes, options))
+    def join(self, processes, runs=({},), **options):
+        self.joiner = self.commands.start_joiner(self.token, self.script("other", processes, runs, options))
 
     def fail(self):
         """The launcher's exit code is that of whichever process fails first."""
-        printed = self.launcher.process.stdout.read()
-        assert self.launcher.process.wait() > 0, printed
+        assert self.launcher.wait() > 0, self.launcher.printed
 
     def finish(self):
+        finish_all([self.launcher, self.joiner])
+        return self.reports(0)
+
+    def reports(self, run):
         """Return the reports of both machines, whose processes must have ended with one model at one step."""
-        self.joiner.finish()
-        self.launcher.finish()
         reports = []
         for name in ("first", "other"):
-            paths = sorted(Path(name).glob("rank*.json"))
+            paths = sorted(Path(name).glob(f"run{run}.rank*.json"))
             reports.append([json.loads(path.read_text()) for path in paths])
             for path in paths:
                 path.unlink()
@@ -63,8 +63,6 @@ class Job:
 @pytest.fixture
 def job(tmp_path, monkeypatch, preloaded):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     with Commands() as commands:
         commands.LIMIT = 280
         yield Job(commands, preloaded)
@@ -119,19 +117,19 @@ def test_the_first_machines_checkpoint_decides_where_all_resume(job):
     (whole, _), _ = job.finish()
     assert whole["validated"] == [[0, 10], [1, 20], [2, 30]]
 
-    for own in ("other/10.ckpt", None, "other/30.ckpt"):
-        job.launch(TWO, 2, ckpt_path="first/10.ckpt", **options)
-        job.join(1, ckpt_path=own, **options)
-        (first, _), (other,) = job.finish()
+    own_paths = ("other/10.ckpt", None, "other/30.ckpt")
+    job.launch(TWO, 2, [{"ckpt_path": "first/10.ckpt"}] * 3 + [{}], **options)
+    job.join(1, [{"ckpt_path": own} for own in (*own_paths, "other/20.ckpt")], **options)
+    finish_all([job.launcher, job.joiner])
+    for run, own in enumerate(own_paths):
+        (first, _), (other,) = job.reports(run)
         assert first["steps"][0]["step"] == 10 and first["end"][0] == 3
         assert (first["weights"] == whole["weights"]) == (own == "other/10.ckpt")
         assert by_step(other, "lr") == pytest.approx(by_step(first, "lr"))
         assert by_step(other, "lr")[10] == pytest.approx(by_step(whole, "lr")[10])
         assert other["first_optimizer_step"] == 10
 
-    job.launch(TWO, 2, **options)
-    job.join(1, ckpt_path="other/20.ckpt", **options)
-    _, (other,) = job.finish()
+    _, (other,) = job.reports(3)  # only the other machine has a checkpoint
     assert by_step(other, "lr") == pytest.approx(by_step(whole, "lr"))
     assert other["first_optimizer_step"] == 0
 
@@ -177,13 +175,13 @@ def test_early_stopping_on_one_machine_stops_all_at_the_next_round(job, flags):
     assert first["end"][1] == 12
 
 
-@pytest.mark.parametrize("setting", [{"balance": True}, {"round_deadline": 60, "delay": 1}])
-def test_replicas_may_take_different_numbers_of_steps(job, setting):
-    options = {"callback": {"share_data": True, **setting}, "trainer": {"max_epochs": 3}}
-    job.launch(TWO, 1, **options)
-    job.join(2, **options)
-    (first,), other = job.finish()
-    assert first["end"][0] == other[0]["end"][0] == 3
+def test_replicas_may_take_different_numbers_of_steps(job):
+    settings = [{"balance": True}, {"round_deadline": 60, "delay": 1}]
+    runs = [{"callback": {"share_data": True, **setting}} for setting in settings]
+    job.launch(TWO, 1, runs, trainer={"max_epochs": 3})
+    job.join(2, runs, trainer={"max_epochs": 3})
+    for (first,), other in (job.finish(), job.reports(1)):
+        assert first["end"][0] == other[0]["end"][0] == 3
 
 
 def test_epochs_of_different_lengths_are_refused(job):
