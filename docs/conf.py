@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from pathlib import Path
 
@@ -17,6 +18,8 @@ stand_in("torch.optim.lr_scheduler", "torch.utils.data", "torch.utils.weak")
 stand_in("lightning", "lightning.pytorch")
 stand_in("transformers", "jax", "jax.numpy")
 stand_in("ray", "ray.exceptions", "ray.train", "ray.train.backend", "ray.util.scheduling_strategies")
+
+gc.set_threshold(100_000)  # with the default, collecting garbage takes over a quarter of a build
 
 project = "gradkv"
 author = "the authors of gradkv"
