@@ -107,6 +107,7 @@ def test_a_joiner_without_a_trainer_fails_alone():
     assert supervision.phase is Phase.RUNNING
 
 
+@pytest.mark.slow
 def test_a_script_that_uses_the_store_without_a_trainer_is_refused(make_job):
     def start(store):
         with pytest.raises(ConfigError, match="launch it without --local-steps"):
