@@ -1,12 +1,9 @@
 """Runs a program on several machines with several GPUs each, all on this host, on real GPUs or on fake ones."""
 
-import os
-from unittest import mock
-
 import pytest
 
 from scripts.tools.fake_cuda import counters
-from tests.launched import run_program, run_ranks
+from tests.launched import Commands, run_ranks, torchrun
 
 
 def need_gpus(count):
@@ -46,7 +43,8 @@ def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2, *
 
 def under_launch(preloaded, program, *arguments, machines=2, gpus=2):
     """A process group on each machine, as `gradkv launch -- torchrun` starts them. Return the job's output."""
-    torchrun = [*preloaded, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={gpus}", "--no-python"]
-    line = f"gradkv launch -n {machines} --gpus-per-worker {gpus} -- python train.py"
-    with mock.patch.dict(os.environ, CUDA_VISIBLE_DEVICES=",".join(visible_devices(machines, gpus))):
-        return run_program(line, program, [*torchrun, *preloaded], *map(str, arguments))
+    options = ["-n", machines, "--gpus-per-worker", gpus]
+    variables = {"CUDA_VISIBLE_DEVICES": ",".join(visible_devices(machines, gpus)), "KVSTORE_JOIN_TIMEOUT": "200"}
+    with Commands() as commands:
+        commands.LIMIT = 300
+        return commands.start_launcher(options, [*torchrun(preloaded, gpus), program, *arguments], **variables).finish()

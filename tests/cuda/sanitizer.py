@@ -34,6 +34,7 @@ class Sanitizer:
         self._covered = WeakSet([threading.current_thread()])
         self._lock = threading.RLock()  # PyTorch's handler expects a single thread
         self._checker = _sanitizer.EventHandler()
+        self._checker.syncs = _Synchronizations()
         self._checker._handle_memory_allocation = partial(
             self._checker.tensors_accessed.create_tensor, stack_trace=None
         )
@@ -87,6 +88,24 @@ class Sanitizer:
             start(thread)
 
         threading.Thread.start = start_covered
+
+
+class _Synchronizations(_sanitizer.StreamSynchronizations):
+    """In PyTorch's class, each wait of the host takes a time that grows with the square of the number of streams."""
+
+    def all_streams_wait_for_event(self, event):
+        self._ensure_event_exists(event)
+        self._host_waits_for(self.recorded_sync_states[event])
+
+    def all_streams_wait_for_stream(self, stream):
+        self._ensure_stream_exists(stream)
+        self._host_waits_for(self.current_sync_states[stream])
+
+    def _host_waits_for(self, launches):
+        """Every stream already follows the launches that the host has waited for, so it needs only the new ones."""
+        new = {stream: last for stream, last in launches.items() if last > self.host_sync_state[stream]}
+        for state in (self.host_sync_state, *self.current_sync_states.values()):
+            self._state_wait_for_other(state, new)
 
 
 class _Mode(TorchDispatchMode):

@@ -1,18 +1,14 @@
 """Bare PyTorch loops on two machines of two GPUs over NCCL, from start to save and resume."""
 
 import json
-import os
-import re
-import subprocess
-import sys
 import time
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
 from tests.cuda.machines import under_launch, under_torchrun, visible_devices
+from tests.launched import Commands, finish_all, torchrun
 
 pytestmark = pytest.mark.gpu
 
@@ -34,48 +30,35 @@ def test_through_one_port(scenario, request, preloaded):
     assert_passes(request, THROUGH_ONE_PORT, lambda arguments, _: under_launch(preloaded, *arguments), 4)
 
 
-@contextmanager
-def gradkv(arguments, log, **variables):
-    """Yield the running command. If the block fails, its output is shown."""
-    environment = os.environ | {"KVSTORE_KERNELS": "numpy", "GLOO_SOCKET_IFNAME": "lo", **variables}
-    environment["KVSTORE_STATE_DIR"] = str(log.parent / "state")
-    command = [sys.executable, "-m", "kvstore.server", *map(str, arguments)]
-    with log.open("w") as output:
-        process = subprocess.Popen(command, env=environment, stdout=output, stderr=subprocess.STDOUT)
-    try:
-        yield process
-    finally:
-        process.terminate()
-        process.wait(120)
-        sys.stdout.write(log.read_text())
-
-
 def wait_for(folder, pattern, count=1, job=None):
     deadline = time.monotonic() + 300
     while len(list(folder.glob(pattern))) < count:
-        assert time.monotonic() < deadline and (job is None or job.poll() is None), f"no {pattern} has come"
+        assert job is None or job.process.poll() is None, (job.wait(), job.printed)
+        assert time.monotonic() < deadline, f"no {pattern} has come"
         time.sleep(0.05)
 
 
 def test_a_job_resumes_after_sigterm_and_a_machine_joins_it(tmp_path, preloaded):
     """In bfloat16 with master weights, a fused optimizer and teachers. One machine has DDP, and the others FSDP2."""
     first, second, third = visible_devices(3, 2)
-    torchrun = [*preloaded, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--no-python"]
-    program, saved = ["--", *torchrun, *preloaded, ELASTIC, tmp_path], tmp_path / "saved"
-    launch = ["launch", "-n", 2, "--max-workers", 3, "--gpus-per-worker", 2, "--host", "127.0.0.1"]
-    launch += ["--checkpoint-dir", saved, "--checkpoint-every", 2, *program]
+    program, saved = [*torchrun(preloaded, 2), ELASTIC, tmp_path], tmp_path / "saved"
+    options = ["-n", 2, "--max-workers", 3, "--gpus-per-worker", 2, "--host", "127.0.0.1"]
+    options += ["--checkpoint-dir", saved, "--checkpoint-every", 2]
     devices = {"CUDA_VISIBLE_DEVICES": f"{first},{second}"}
 
-    with gradkv([*launch, "first"], tmp_path / "first.log", **devices) as job:
+    with Commands() as commands:
+        commands.LIMIT = 300
+        job = commands.start_launcher(options, [*program, "first"], **devices)
         wait_for(saved, "round-2.*.worker-?", 2, job)  # periodic
         wait_for(saved, "round-3.*.worker-?", 2, job)  # on SIGTERM
         wait_for(saved, "round-3.*.server-0-of-1", 1, job)
-    with gradkv([*launch, "resumed"], tmp_path / "resumed.log", **devices) as job:
+        job.process.terminate()
+        job.wait()
+
+        job = commands.start_launcher(options, [*program, "resumed"], **devices)
         wait_for(tmp_path, "training", 1, job)
-        token = re.search(r"gradkv join .*?(\S+) -- ", (tmp_path / "resumed.log").read_text())[1]
-        join = ["join", token, *program, "resumed"]
-        with gradkv(join, tmp_path / "join.log", MACHINE="2", CUDA_VISIBLE_DEVICES=third) as joiner:
-            assert (joiner.wait(300), job.wait(300)) == (0, 0)
+        joiner = commands.start_joiner(job.token, [*program, "resumed"], MACHINE="2", CUDA_VISIBLE_DEVICES=third)
+        finish_all([job, joiner])
 
     before = [json.loads((tmp_path / f"first{rank}.json").read_text()) for rank in range(4)]
     after = [json.loads((tmp_path / f"resumed{rank}.json").read_text()) for rank in range(6)]

@@ -9,13 +9,13 @@ from __future__ import annotations
 import ctypes
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
 from scripts.tools.fake_cuda import batch_norm
 
@@ -57,6 +57,8 @@ READ_RESULTS = frozenset(
 FLOAT32_STATISTICS = frozenset(["native_layer_norm", "native_layer_norm_backward"])
 """On CUDA they keep the statistics of 16-bit inputs in float32, a mixture that the CPU's kernels refuse."""
 
+_NUMBER = int | float | complex
+_SEQUENCE = list | tuple
 _CPU = torch.device("cpu")
 _runtime = ctypes.CDLL(None)
 _thread = threading.local()
@@ -104,29 +106,39 @@ class _Kernel:
         self._operator = operator
         self._name: str = operator.overloadpacket.__name__
         self._host_code = torch.library.get_kernel(operator, "CUDA")
+        self._is_random = torch.Tag.nondeterministic_seeded in operator.tags
+
+    @cached_property
+    def _tensor_positions(self) -> list[int]:
+        arguments = enumerate(self._operator._schema.arguments)
+        return [index for index, declared in arguments if isinstance(declared.type, torch.TensorType)]
 
     def __call__(self, keys: Any, *args: Any, **kwargs: Any) -> Any:
         if getattr(_thread, "is_in_operator", False):  # the outermost operator computes all values
             return self._host_code.call_boxed(keys, *self._boxed(args), **kwargs)
         _thread.is_in_operator = True
         try:
+            if self._is_random:
+                with _random_stream(_device_of(args, kwargs), kwargs.get("generator")):
+                    return self._run(keys, args, kwargs)
             return self._run(keys, args, kwargs)
         finally:
             _thread.is_in_operator = False
 
     def _run(self, keys: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        devices = {tensor.device for tensor in tensors if tensor.is_cuda}
-        device = next(iter(devices), kwargs.get("device"))
-        with self._random_stream(device, kwargs.get("generator")):
-            if self._name in CUBLAS or self._reads_results(args, kwargs):
-                if len(devices) > 1 or (self._name in CUBLAS and not all(tensor.is_cuda for tensor in tensors)):
-                    raise RuntimeError(f"Expected all tensors to be on the same device, in {self._name}")
-                _runtime.fake_cuda_count(1, int(self._name not in CUBLAS))
-                return pytree.tree_map(lambda value: _on_device(value, device), self._compute(args, kwargs))
-            results = self._host_code.call_boxed(keys, *self._boxed(args), **kwargs)
-            pytree.tree_map(_write, results, self._compute(args, kwargs))
-            return results
+        if self._name in CUBLAS or self._reads_results(args, kwargs):
+            return self._run_without_host_code(args, kwargs)
+        results = self._host_code.call_boxed(keys, *self._boxed(args), **kwargs)
+        _write(results, self._compute(args, kwargs))
+        return results
+
+    def _run_without_host_code(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        device = _device_of(args, kwargs)
+        for tensor in _tensors([*args, *kwargs.values()]):
+            if tensor.device != device and (tensor.is_cuda or self._name in CUBLAS):
+                raise RuntimeError(f"Expected all tensors to be on the same device, in {self._name}")
+        _runtime.fake_cuda_count(1, int(self._name not in CUBLAS))
+        return _map(lambda value: _on_device(value, device), self._compute(args, kwargs))
 
     def _reads_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         if self._name == "repeat_interleave":
@@ -138,8 +150,8 @@ class _Kernel:
     def _boxed(self, args: tuple[Any, ...]) -> list[Any]:
         """A kernel in Python gets the 2 of `tensor * 2` as a number, but the host code takes only tensors."""
         boxed = list(args)
-        for index, (value, declared) in enumerate(zip(args, self._operator._schema.arguments, strict=False)):
-            if isinstance(value, int | float | complex) and isinstance(declared.type, torch.TensorType):
+        for index in self._tensor_positions:
+            if index < len(args) and isinstance(value := args[index], _NUMBER):
                 number = torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None, device=_CPU)
                 other = next((argument for argument in args if isinstance(argument, Tensor)), number)
                 dtype = torch.result_type(other, value)
@@ -152,9 +164,9 @@ class _Kernel:
         originals: dict[int, Tensor] = {}
 
         def on_host(value: Any) -> Any:
-            if isinstance(value, torch.device):
+            if type(value) is torch.device:
                 return _CPU
-            if isinstance(value, torch.Generator):
+            if type(value) is torch.Generator:
                 return None  # see `_random_stream`
             if not isinstance(value, Tensor) or not value.is_cuda:
                 return value
@@ -174,22 +186,43 @@ class _Kernel:
 
         if not torch._C._should_allow_numbers_as_tensors(self._name):
             args = tuple(self._boxed(args))
-        host_args, host_kwargs = pytree.tree_map(on_host, (args, kwargs))
+        host_args = _map(on_host, args)
+        host_kwargs = {name: _map(on_host, value) for name, value in kwargs.items()}
         with torch.no_grad():
             results = batch_norm.OPERATORS.get(self._name, self._operator)(*host_args, **host_kwargs)
-        return pytree.tree_map(original, results)
+        return _map(original, results)
 
-    @contextmanager
-    def _random_stream(self, device: Any, generator: Any) -> Iterator[None]:
-        """Let the device's generator decide a random operator's values, and leave the CPU's generator as it is."""
-        if torch.Tag.nondeterministic_seeded not in self._operator.tags:
-            yield
-            return
-        if generator is None:
-            generator = torch.cuda.default_generators[torch.cuda._get_device_index(device, optional=True)]
-        with torch.random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(hash((generator.initial_seed(), generator.get_offset())) % 2**32)
-            yield
+
+def _map(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply it to the leaves of nested lists and tuples. PyTorch's `tree_map` takes longer than most operators."""
+    if isinstance(value, _SEQUENCE):
+        return type(value)([_map(function, item) for item in value])
+    return function(value)
+
+
+def _tensors(value: Any) -> Iterator[Tensor]:
+    if isinstance(value, _SEQUENCE):
+        for item in value:
+            yield from _tensors(item)
+    elif isinstance(value, Tensor):
+        yield value
+
+
+def _device_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    for tensor in _tensors([*args, *kwargs.values()]):
+        if tensor.is_cuda:
+            return tensor.device
+    return kwargs.get("device")
+
+
+@contextmanager
+def _random_stream(device: Any, generator: Any) -> Iterator[None]:
+    """Let the device's generator decide a random operator's values, and leave the CPU's generator as it is."""
+    if generator is None:
+        generator = torch.cuda.default_generators[torch.cuda._get_device_index(device, optional=True)]
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(hash((generator.initial_seed(), generator.get_offset())) % 2**32)
+        yield
 
 
 def _host_view(tensor: Tensor) -> Tensor:
@@ -204,6 +237,9 @@ def _host_view(tensor: Tensor) -> Tensor:
 
 def _write(target: Any, value: Any) -> None:
     """Results that serve only backward may have other sizes on the CPU. They are left out."""
+    if isinstance(target, _SEQUENCE):
+        for pair in zip(target, value, strict=True):
+            _write(*pair)
     are_tensors = isinstance(target, Tensor) and isinstance(value, Tensor)
     if are_tensors and target is not value and target.numel() == value.numel():
         _host_view(target).copy_(value.reshape(target.shape))
