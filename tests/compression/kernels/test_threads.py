@@ -10,6 +10,7 @@ import pytest
 from kvstore.compression.kernels import threads
 from kvstore.compression.kernels.threads import Load, in_parallel, thread_count, threads_for, yielding
 from kvstore.errors import ConfigError
+from kvstore.server.shard.node import ServerStateMachine
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -83,6 +84,8 @@ def test_results_depend_neither_on_threads_nor_on_servers(make_job, monkeypatch,
         store.init("w", out)
         return [store.pushpull("w", rng.standard_normal(out.shape, np.float32)).tobytes() for _ in range(3)]
 
+    as_in_run_server = partial(ServerStateMachine, run=in_parallel)
+    monkeypatch.setattr("tests.kvstore.conftest.ServerStateMachine", as_in_run_server)
     callers, work = set(), threads._work
     monkeypatch.setattr(threads, "_work", lambda *given: (callers.add(threading.current_thread()), work(*given)))
     monkeypatch.setenv("KVSTORE_THREADS", "1")
@@ -90,4 +93,6 @@ def test_results_depend_neither_on_threads_nor_on_servers(make_job, monkeypatch,
     assert not callers
     monkeypatch.setenv("KVSTORE_THREADS", "4")
     assert make_job(3, 2, chunk_elements=8192).parallel(train) == expected == [expected[0]] * 3
-    assert len(callers) >= 3 + 3 + 2, "workers encode and decode, and servers sum, in parallel"
+    # Whether a thread of the pool gets a task depends on the scheduler.
+    owners = [thread for thread in callers if not thread.name.startswith("kvstore-kernels")]
+    assert len(owners) >= 3 + 3 + 2, "workers encode and decode, and servers sum, in parallel"
