@@ -91,6 +91,8 @@ class Disk:
     @contextmanager
     def intercepted(self) -> Iterator[Disk]:
         with ExitStack() as stack:
+            # It can still fail. But no test cuts the power, so none has to wait for the real disk.
+            stack.enter_context(mock.patch.object(os, "fsync", os.fstat))
             for name in (*_WRITES, *_REMOVALS):
                 stack.enter_context(mock.patch.object(os, name, self._guarded(name, getattr(os, name))))
             stack.enter_context(mock.patch.object(os, "open", self._guarded_descriptor(os.open)))

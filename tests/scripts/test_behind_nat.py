@@ -2,12 +2,11 @@
 
 import os
 import re
-import sys
 
 import pytest
 
 from scripts.bench.network import FIRST, Link, Network, execute, inside, made, traffic
-from tests.launched import GRADKV, TOKEN, Commands
+from tests.launched import Commands
 from tests.scripts.test_network import needs_root
 
 pytestmark = pytest.mark.slow
@@ -34,14 +33,11 @@ with kvstore.create("dist_sync") as kv:
 @pytest.mark.parametrize("moves", [False, True], ids=["steady", "the joiner's address changes"])
 def test_a_job_behind_two_routers_needs_one_port_and_loses_no_worker(moves):
     network = Network(f"nat-test{os.getpid()}", 2, LINK, nat={0: PORT, 1: None})
-    program = ["--", sys.executable, "-uc", PROGRAM]
-    options = f"-n 2 --remote-workers 1 --host {FIRST} --port {PORT} --dashboard off".split()
     with made(network), Commands() as commands:
         with inside(network.host(0)):
-            launcher = commands.start(*GRADKV, "launch", *options, *program, KVSTORE_KERNELS="numpy")
-        token = launcher.expect(TOKEN)[0]
+            launcher, token = commands.launch(f"--host {FIRST} --port {PORT}", PROGRAM)
         with inside(network.host(1)):
-            joined = commands.start(*GRADKV, "join", token, *program, KVSTORE_KERNELS="numpy")
+            joined = commands.join("", token, PROGRAM, KVSTORE_TRANSPORT="auto")
         joined.expect(r"paused$")
         if moves:  # rank 0 is inside its second round, and every connection of rank 1 dies without notice
             execute(network.change_address(1, "10.77.0.200"))

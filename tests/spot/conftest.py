@@ -11,6 +11,7 @@ import lightning.pytorch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, LlamaForCausalLM, Trainer
 from trl import SFTTrainer
+from kvstore.bindings import accelerate, huggingface, lightning
 """
 
 

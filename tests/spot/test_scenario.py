@@ -1,4 +1,4 @@
-"""One fine-tuning job on spot machines, in every framework."""
+"""One fine-tuning job on spot machines, in every framework, and a short soak. They share the imports of `python`."""
 
 import os
 import subprocess
@@ -8,10 +8,10 @@ import pytest
 from scripts.tools.spot import checks, driver
 from scripts.tools.spot.history import MACHINE, Gate, History
 from scripts.tools.spot.machines import environment
-from scripts.tools.spot.plan import FIRST, LOOPS, PYTHON, Event, Plan
+from scripts.tools.spot.plan import FIRST, LOOPS, PYTHON, Event, Plan, plan_of
 from tests.scripts.test_network import needs_root
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("loop", LOOPS)]
+pytestmark = pytest.mark.slow
 
 EVENTS = (
     Event("preempt", machine=2, share=0.1),
@@ -21,6 +21,7 @@ EVENTS = (
 
 
 @needs_root
+@pytest.mark.parametrize("loop", LOOPS)
 def test_a_job_survives_a_preemption_a_join_and_a_reboot(loop, python, tmp_path, monkeypatch):
     monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
     outcome = driver.run(Plan(loop, sizes=(2, PYTHON, 2), epochs=3, events=EVENTS), tmp_path, python)
@@ -36,6 +37,7 @@ def test_a_job_survives_a_preemption_a_join_and_a_reboot(loop, python, tmp_path,
     assert all(first.updates > 1 for first in resumed), "each machine must find its optimizer's state on its own disk"
 
 
+@pytest.mark.parametrize("loop", LOOPS)
 def test_the_same_script_runs_under_torchrun(loop, python, tmp_path):
     plan, history = Plan(loop, sizes=(2,), epochs=1), History(tmp_path)
     Gate(plan.epochs, plan.settings, step=driver.NO_LIMIT, may_finish=True).write(tmp_path)
@@ -48,3 +50,12 @@ def test_the_same_script_runs_under_torchrun(loop, python, tmp_path):
     outcome = checks.Outcome(plan, history, models={0: model})
     assert checks.violations(outcome) == [], checks.summary(outcome)
     assert len(history.steps_by_process()) == 2
+
+
+@needs_root
+def test_a_short_soak(python, tmp_path, monkeypatch):
+    monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
+    plan = plan_of(43, 3)
+    assert [event.kind for event in plan.events] == ["nan", "freeze", "join", "leave"], "choose another seed"
+    outcome = driver.run(plan, tmp_path, python)
+    assert checks.violations(outcome) == [], checks.summary(outcome)

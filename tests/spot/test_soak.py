@@ -1,12 +1,9 @@
-"""The seeded soak: its plans, its command, and one short run."""
+"""The seeded soak: its plans and its command. test_scenario.py has a short run."""
 
-import pytest
 from click.testing import CliRunner
 
 from scripts.tools import soak
-from scripts.tools.spot import checks, driver
 from scripts.tools.spot.plan import FINISH, FIRST, KINDS, LOOPS, MOMENTS, plan_of
-from tests.scripts.test_network import needs_root
 
 
 def test_a_seed_gives_the_same_plan():
@@ -37,13 +34,3 @@ def test_the_command_takes_seeds_and_ranges():
     assert heads == ["seed 2: sft", "seed 3: sft", "seed 4: sft", "seed 9: sft"]
     refused = CliRunner().invoke(soak.main, ["4-2"])
     assert refused.exit_code == 2 and "a range such as 1-20" in refused.output
-
-
-@needs_root
-@pytest.mark.slow
-def test_a_short_soak(python, tmp_path, monkeypatch):
-    monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
-    plan = plan_of(43, 3)
-    assert [event.kind for event in plan.events] == ["nan", "freeze", "join", "leave"], "choose another seed"
-    outcome = driver.run(plan, tmp_path, python)
-    assert checks.violations(outcome) == [], checks.summary(outcome)

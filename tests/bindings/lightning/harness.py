@@ -4,12 +4,15 @@ import logging
 import sys
 import warnings
 from contextlib import contextmanager
+from functools import cache
+from importlib.metadata import entry_points
 from pathlib import Path
 from types import SimpleNamespace
 
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
+from lightning.fabric.utilities import registry
 from torch import nn
 from wire import tcp_bytes
 
@@ -151,4 +154,5 @@ def run_checks(namespace):
     warnings.simplefilter("ignore")
     for name in ("lightning.pytorch", "lightning.fabric"):
         logging.getLogger(name).setLevel(logging.ERROR)
+    registry.entry_points = cache(entry_points)  # else each Trainer reads the metadata of all installed packages
     run_scenarios(namespace)
