@@ -58,7 +58,7 @@ FLOAT32_STATISTICS = frozenset(["native_layer_norm", "native_layer_norm_backward
 """On CUDA they keep the statistics of 16-bit inputs in float32, a mixture that the CPU's kernels refuse."""
 
 _NUMBER = int | float | complex
-_SEQUENCE = list | tuple
+_SEQUENCE = (list, tuple)
 _CPU = torch.device("cpu")
 _runtime = ctypes.CDLL(None)
 _thread = threading.local()
