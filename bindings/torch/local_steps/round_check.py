@@ -18,7 +18,7 @@ _UNDONE = (
 
 
 class RoundCheck:
-    """Every process calls `before_step` and `after_step` in `LocalSteps.step`, and they all decide alike."""
+    """Every process calls `before_step` and `after_step` in `LocalSteps.step`, and all reach the same decision."""
 
     def __init__(
         self,
