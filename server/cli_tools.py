@@ -60,9 +60,10 @@ IMPORTS = click.option(
     "--import", "imports", metavar="MODULE", multiple=True,
     help="Python module that registers optimizers or codecs; repeatable.",
 )  # fmt: skip
+_LONGEST_WAIT = 1e6  # seconds; a socket's timeout must fit into 31 bits of milliseconds
 _WAIT = click.option(
     "--timeout", type=Amount(SECONDS, "duration", positive=True), default="5s", show_default=True,
-    help="Time to wait for an answer.",
+    callback=lambda context, option, seconds: min(seconds, _LONGEST_WAIT), help="Time to wait for an answer.",
 )  # fmt: skip
 _BANDWIDTH = "Bandwidth per worker, such as 100Mbit/s, 1gbit or 10MB/s."
 

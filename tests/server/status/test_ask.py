@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeAlias
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 
 from kvstore.config import Config
-from kvstore.errors import AddressError, KVStoreError, OperationTimeoutError, ProtocolError
+from kvstore.errors import AddressError, JoinError, KVStoreError, OperationTimeoutError, ProtocolError
 from kvstore.network.messages import AskStatus, Failed, Message, ProcessStatus, Status
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
+from kvstore.server.cli import cli
 from kvstore.server.status.ask import Finding, ask_job, ask_status, check_job, within
 from kvstore.shared_types import Failure, Role
 
@@ -265,3 +269,37 @@ def test_within_keeps_the_order_and_the_deadline() -> None:
     first, late, last = within(1.0, [lambda: 1, lambda: int(released.wait()), lambda: 3])
     assert (first, last) == (1, 3) and isinstance(late, OperationTimeoutError)
     released.set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("call", "error", "text", "hint"),
+    [
+        ("socket.create_connection", TimeoutError(), "did not accept the connection in time", "firewall"),
+        ("socket.create_connection", OSError(errno.EHOSTUNREACH, "No route"), ": No route", "reachable from here"),
+        ("ask_status", JoinError("it refuses us: set the secret"), "it refuses us (", "set the secret"),
+        ("ask_status", ProtocolError("version 9"), "responded with an error: version 9", "the same version"),
+    ],
+)
+def test_each_failure_to_reach_the_scheduler_has_its_hint(call, error, text, hint, mute, monkeypatch):
+    monkeypatch.setattr(f"kvstore.server.status.ask.{call}", mock.Mock(side_effect=error))
+    (finding,) = check_job(config(mute), 30.0)
+    assert not finding.ok and text in finding.text and hint in finding.hint
+
+
+@pytest.mark.slow
+def test_a_vacant_slot_is_no_fault_but_an_unreachable_gossip_worker_is(mute, dead):
+    workers = [member(Role.WORKER, 0, state="vacant"), member(Role.WORKER, 1, mute), member(Role.WORKER, 2, dead)]
+    with process(scheduler_status(workers, servers=0, workers=3)) as endpoint:
+        _, vacant, reachable, unreachable = check_job(config(endpoint), 30.0)
+    assert (vacant.ok, reachable.ok, unreachable.ok) == (True, True, False)
+    assert (vacant.text, unreachable.text) == ("vacant: a worker may join", f"nothing listens at {dead}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["status", "check"])
+def test_the_timeout_may_be_infinite(command):
+    with process(scheduler_status([], servers=0, workers=0)) as endpoint:
+        address = ["--root-uri", "127.0.0.1", "--root-port", endpoint.rpartition(":")[2]]
+        result = CliRunner().invoke(cli, [command, *address, "--timeout", "inf"])
+    assert result.exit_code == 0 and "job-1" in result.stdout
