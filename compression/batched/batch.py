@@ -106,9 +106,9 @@ class Batch:
             contexts: of each chunk in this call.
             residual: `n` float32, required with `feedback`. It is added to `flat`, and replaced by what is left unsent.
         """
-        self._check("the tensor to encode", flat, self.n, contexts)
+        self._check("the tensor to encode", flat, self.n)
         if residual is not None:
-            self._check("the residual", residual, self.n, contexts)
+            self._check("the residual", residual, self.n)
         elif self.feedback:
             raise ArrayError("these chunks are encoded with error feedback, but no residual was given")
         parts, sizes = [], [0] * len(self._layout)
@@ -121,20 +121,16 @@ class Batch:
     def decode(
         self, data: Tensor, contexts: Sequence[Context], out: Tensor, sizes: Sequence[int] | None = None
     ) -> None:
-        """Write the decoded slots into `out`, which has `n` elements. The bytes are not validated.
+        """Write the decoded slots into `out`, which has `n` float32 elements. The bytes are not validated.
 
         Args:
             data: on the device, or in host memory.
             contexts: of each chunk, as its sender had them.
             sizes: of the slots, as `encode` returned them. Only `balanced` needs them.
         """
-        self._check("the tensor to decode into", out, self.n, contexts)
+        self._check("the tensor to decode into", out, self.n)
         for slab, values in self._decode_slabs(data, contexts, self.sizes if sizes is None else sizes):
-            target = out.detach()[slab.elements]
-            if target.dtype == torch.float32:
-                torch.cat(values, out=target)
-            else:
-                target.copy_(joined(values))
+            torch.cat(values, out=out.detach()[slab.elements])
             del values  # before the next slab is decoded
 
     def decode_sum(
@@ -146,10 +142,10 @@ class Batch:
             data, sizes: as for `decode`, of one sender after another.
             senders: the contexts of each sender.
         """
-        self._check("the tensor to decode into", out, self.n, self._layout)
+        self._check("the tensor to decode into", out, self.n)
         chunks = len(self._layout)
         sizes = self.sizes * len(senders) if sizes is None else sizes
-        self._check("the encoded tensor", data, sum(sizes), self._layout)
+        self._check("the encoded tensor", data, sum(sizes))
         if not self.n:
             return
         total = out.detach() if out.dtype == torch.float32 else torch.empty_like(out, dtype=torch.float32)
@@ -180,7 +176,7 @@ class Batch:
         self, data: Tensor, contexts: Sequence[Context], sizes: Sequence[int]
     ) -> Iterator[tuple[_Slab, list[Tensor]]]:
         """Yield each slab with the fragments of its elements."""
-        self._check("the encoded tensor", data, sum(sizes), contexts)
+        self._check("the encoded tensor", data, sum(sizes))
         if not self._slabs:
             return
         slots = readable = data.split(list(sizes))
@@ -189,11 +185,9 @@ class Batch:
         for slab in self._slabs:
             yield slab, _decode(slab, slots[slab.chunks], contexts[slab.chunks], readable[slab.chunks])
 
-    def _check(self, what: str, tensor: Tensor, n: int, contexts: Sequence[Context]) -> None:
+    def _check(self, what: str, tensor: Tensor, n: int) -> None:
         if tensor.shape != (n,) or not tensor.is_contiguous():
             raise ArrayError(f"{what} has shape {tuple(tensor.shape)}; expected a contiguous tensor of shape ({n},)")
-        if len(contexts) != len(self._layout):
-            raise ArrayError(f"got {len(contexts)} contexts for {len(self._layout)} chunks")
 
     def _cut(self, most: int) -> Iterator[_Slab]:
         """Yield the slabs. A chunk counts with the padding that its last block may need."""

@@ -138,8 +138,7 @@ class Supervision:
             self._deadline = now + self.plan.start_timeout
 
     def all_started(self) -> None:
-        if self.phase is Phase.STARTING:
-            self._enter(Phase.RUNNING)
+        self._enter(Phase.RUNNING)
 
     def update_roster(self, status: Status | None) -> None:
         """Take the scheduler's answer to a request for its status; None if it did not answer."""

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
@@ -26,6 +26,7 @@ EVERY = 2.0
 MOST = 16
 """The most workers that are listed. Those with a remark are chosen first, then the lowest ranks."""
 LEVELS = "▁▂▃▄▅▆▇█"
+SPARK_WIDTH = 40
 
 
 def screen(view: View) -> Group:
@@ -50,20 +51,20 @@ def screen(view: View) -> Group:
     return Group(*lines, *(Text(remark, "bold") for remark in remarks), shown, *map(Text, more))
 
 
-def spark(points: Sequence[Point], width: int = 40) -> str:
-    """Return a curve as a line of `width` characters at most."""
-    step = max(-(-len(points) // width), 1)
+def spark(points: Sequence[Point]) -> str:
+    """Return a curve as a line of `SPARK_WIDTH` characters at most."""
+    step = max(-(-len(points) // SPARK_WIDTH), 1)
     values = [point.mean for point in points[::step] if math.isfinite(point.mean)]
     least, most = min(values, default=0.0), max(values, default=0.0)
     return "".join(LEVELS[int((value - least) / ((most - least) or 1.0) * (len(LEVELS) - 1))] for value in values)
 
 
-def watch(config: Config, timeout: float, to: Console | None = None) -> int:
+def watch(config: Config, timeout: float) -> int:
     """Show the job at `config.root_uri` until it ends, or Ctrl-C comes; without a terminal, a line at each look.
 
     Raises KVStoreError as `ask_status`, for the first look.
     """
-    to, history = to or console(), History()
+    to, history = console(), History()
     with suppress(KeyboardInterrupt), Live(console=to, auto_refresh=False) as live:
         while True:
             try:

@@ -57,11 +57,9 @@ class Schedule:
         intervals = [later - earlier for earlier, later in itertools.pairwise(self._announced_at)]
         return max(self._announced_at[-1] + EXPECTED_WITHIN * min(intervals) - now, 0.0) if intervals else 0.0
 
-    def pending_rounds(self) -> Iterator[PendingRound]:
+    def pending_rounds(self, latest: Position) -> Iterator[PendingRound]:
         """Yield each chunk's next round, if it is announced and open. Only these rounds have a deadline."""
-        if self.latest is None:
-            return
-        announced = self.latest.by_key()
+        announced = latest.by_key()
         for stored in self._keys():
             for chunk in stored.chunks.values():
                 number = chunk.round + 1

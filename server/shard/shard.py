@@ -148,7 +148,7 @@ class Shard:
     def tick(self, now: float) -> list[Action]:
         position = self._schedule.latest
         if position is not None:
-            late = self.quorum.drop_late(self._schedule.pending_rounds(), position.keys, now)
+            late = self.quorum.drop_late(self._schedule.pending_rounds(position), position.keys, now)
             text = "worker %d missed the round deadline of %g s at step %d: rounds continue without it until it is back"
             for rank in late:
                 log.warning(text, rank, self.quorum.deadline, position.step)

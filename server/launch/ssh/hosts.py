@@ -6,7 +6,7 @@ import codecs
 import ipaddress
 import re
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -93,7 +93,7 @@ def is_this_machine(host: Host) -> bool:
     return bool(local_address(host.name))
 
 
-def place(hosts: Sequence[Host], workers: int | None, is_local: Callable[[Host], bool] = is_this_machine) -> Placement:
+def place(hosts: Sequence[Host], workers: int | None) -> Placement:
     """Assign ranks: to this machine first, then to the other hosts in order. `workers` defaults to all slots.
 
     If any entry has slots, the hosts are filled in order, as in Horovod. Otherwise the workers are spread evenly, as in
@@ -111,12 +111,12 @@ def place(hosts: Sequence[Host], workers: int | None, is_local: Callable[[Host],
         )
     counts, left = {"": 0}, workers  # by destination; "" is this machine
     for host, most in zip(hosts, slots, strict=True):
-        destination = "" if is_local(host) else host.destination
+        destination = "" if is_this_machine(host) else host.destination
         counts[destination] = counts.get(destination, 0) + min(most, left)
         left -= min(most, left)
     order = [(destination, index) for destination, count in counts.items() for index in range(count)]
     remote = (Slot(name, rank, index, counts[name]) for rank, (name, index) in enumerate(order) if name)
-    unused = (host.destination for host in hosts if not counts["" if is_local(host) else host.destination])
+    unused = (host.destination for host in hosts if not counts["" if is_this_machine(host) else host.destination])
     return Placement(workers, tuple(remote), tuple(dict.fromkeys(unused)))
 
 

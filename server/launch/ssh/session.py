@@ -158,8 +158,6 @@ class Session:
     def _copy(
         self, selector: selectors.BaseSelector, stream: IO[bytes], kind: int, output: Output, shown: set[bytes]
     ) -> None:
-        if stream.closed:
-            return
         has_exited = self.process.returncode is not None  # a ProxyCommand may still hold the pipe open
         read = stream.read(1 << 20)  # None if there is nothing yet
         has_ended = has_exited or read == b""

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import io
+from unittest import mock
 
 import pytest
+from click.testing import CliRunner
 from rich.console import Console
 
 from kvstore.config import Config
 from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.network.messages import Status
+from kvstore.server.cli import cli
 from kvstore.server.observe import terminal
 from kvstore.server.observe.history import History
 from kvstore.server.observe.progress import FIRST, Progress, progress
@@ -82,8 +85,26 @@ def test_watch_ends_with_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(terminal, "ask_status", ask)
     monkeypatch.setattr(terminal, "EVERY", 0.0)
     console = Console(file=io.StringIO(), width=80)
-    assert watch(CONFIG, 1.0, console) == 0
+    monkeypatch.setattr(terminal, "console", lambda: console)
+    assert watch(CONFIG, 1.0) == 0
     lines = console.file.getvalue().splitlines()  # type: ignore[attr-defined]
     assert [line[:7] for line in lines] == ["round 1", "round 2", "The job"]
     with pytest.raises(KVStoreError, match=r"no answer from tcp://127\.0\.0\.1:1"):
-        watch(CONFIG, 1.0, console)
+        watch(CONFIG, 1.0)
+
+
+def test_a_nan_on_many_workers_gives_their_number():
+    job, nan = History(), report(1, 1, logged={"loss": float("nan")}, non_finite={"loss": 1})
+    job.add(status(*(worker(rank, nan) for rank in range(5))), 0.0)
+    assert "loss is NaN or infinite on 5 workers" in shown(job)
+
+
+def test_the_command_draws_the_screen_on_a_terminal_until_ctrl_c(monkeypatch):
+    screen_text, answers = io.StringIO(), [status(worker(0, report(1, 1))), KeyboardInterrupt]
+    monkeypatch.setattr(terminal, "console", lambda: Console(file=screen_text, width=80, force_terminal=True))
+    monkeypatch.setattr(terminal, "ask_status", mock.Mock(side_effect=answers))
+    monkeypatch.setattr(terminal, "EVERY", 0.0)
+    command = ["status", "--watch", "--root-uri", "127.0.0.1", "--root-port", "1"]
+    assert "cannot be combined" in CliRunner().invoke(cli, [*command, "--json"]).stderr
+    assert CliRunner().invoke(cli, command).exit_code == 0
+    assert "Job job, 1 worker" in screen_text.getvalue()
