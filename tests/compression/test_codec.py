@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.compression.codec import CHUNK_ELEMENTS, LEAST_CHUNK, SHARES, chunk_length
-from kvstore.compression.codecs.none import NoneParams
+from kvstore.compression.codec import CHUNK_ELEMENTS, LEAST_CHUNK, SHARES, Context, Payload, chunk_length
+from kvstore.compression.codecs.none import NoneCodec, NoneParams
 from kvstore.compression.codecs.twobit import TwoBitParams
-from kvstore.errors import ParameterError
+from kvstore.errors import ParameterError, PayloadError
 
 
 def test_parameters_say_whose_they_are() -> None:
@@ -57,3 +57,11 @@ def test_length(elements: int, length: int) -> None:
 @pytest.mark.parametrize("most", [64, 4096, 1 << 20])
 def test_a_setting_is_never_exceeded(most: int) -> None:
     assert max(chunk_length(elements, most) for elements in range(0, 10**7, 9999)) == most
+
+
+def test_callers_of_the_first_interface_can_check_payloads_and_are_told_to_decode_them():
+    codec, payload = NoneCodec(), Payload(bytes(8), {})
+    codec.check(payload, Context("w", 2))
+    with pytest.raises(PayloadError):
+        codec.check(payload, Context("w", 3))
+    assert codec.sum_encoded([payload, payload], Context("w", 2)) is None

@@ -8,9 +8,11 @@ torch = pytest.importorskip("torch")
 
 from kvstore.compression.batched import batch as batch_module  # noqa: E402
 from kvstore.compression.batched.batch import Batch, all_finite  # noqa: E402
+from kvstore.compression.batched.pulls import updates_of  # noqa: E402
 from kvstore.compression.codec import Context  # noqa: E402
+from kvstore.compression.copies import Difference  # noqa: E402
 from kvstore.compression.kernels.torch.tensors import has_float64  # noqa: E402
-from kvstore.compression.registry import parse_params  # noqa: E402
+from kvstore.compression.registry import codec_named, parse_params  # noqa: E402
 from kvstore.errors import ArrayError, NotSupportedError  # noqa: E402
 from tests.compression.batched import buckets  # noqa: E402
 from tests.compression.batched.buckets import SETTINGS, Sender, bits, flat, gradients  # noqa: E402
@@ -121,4 +123,17 @@ def test_a_batch_without_elements():
     batch = Batch([], "cpu")
     encoded = batch.encode(torch.zeros(0), [])
     batch.decode_sum(encoded.data, [[], []], torch.zeros(0))
+    batch.decode(encoded.data, [], torch.zeros(0))
     assert (len(encoded.data), encoded.sizes) == (0, [])
+    assert all_finite(torch.zeros(0))
+
+
+@pytest.mark.parametrize(
+    ("codec", "shape", "on_device"),
+    [("balanced", (20, 30), True), ("fp16", (20, 30), False), ("balanced", (2, 2), False)],
+)
+def test_pulls_of_other_codecs_and_of_tiny_chunks_are_left_to_the_host(codec, shape, on_device, rng):
+    copy = torch.zeros(shape)
+    ctx = Context("w", copy.numel(), shape=shape)
+    payload, _ = codec_named(codec).encode(rng.random(ctx.n, "f4"), None, ctx)
+    assert (updates_of(copy, [Difference(codec, payload, ctx)]) is not None) == on_device

@@ -82,6 +82,7 @@ def test_small_vectors_are_uncompressed_but_checked(rng):
     x = rng.standard_normal(3072).astype(np.float32)
     out, bits = sent(x)
     assert bits == 32
+    assert codec_named("balanced").key_bytes(x.shape, x.dtype) == x.nbytes
     assert (out == x).all()
     x[5] = np.nan
     with pytest.raises(NonFiniteError):
@@ -118,3 +119,17 @@ def test_damaged_scales_are_refused_or_decode_finite(rng):
         else:
             codec.decode_add(Payload(data, payload.meta), out, ctx)
             assert np.isfinite(out).all()
+
+
+def test_a_payload_that_ends_within_its_scales_is_refused(rng):
+    codec, ctx = codec_named("balanced"), Context("w", 1024, shape=(32, 32))
+    payload, _ = codec.encode(rng.random(ctx.n, "f4"), None, ctx)
+    with pytest.raises(PayloadError, match="has 40 bytes, but its scales alone require 68"):
+        codec.open(Payload(payload.data[:40], payload.meta), ctx)
+
+
+def test_an_empty_chunk_takes_no_bytes_and_decodes():
+    codec, ctx, empty = codec_named("balanced"), Context("w", 0), np.zeros(0, np.float32)
+    payload, _ = codec.encode(empty, None, ctx)
+    codec.decode_add(payload, empty, ctx)
+    assert payload.nbytes == 0

@@ -267,3 +267,13 @@ def test_a_payload_cannot_ask_for_memory() -> None:
     for n in (10, 2**40):
         with pytest.raises(PayloadError):
             Qsgd().open(Payload(b"\1" * 100, meta), Context("w", n))
+
+
+@pytest.mark.parametrize(
+    ("coding", "levels", "text"),
+    [("unary", 32767, "unary coding supports at most"), ("fixed", 7, "4 levels require 16 bits, got 8")],
+)
+def test_a_header_that_contradicts_its_coding_is_refused(coding, levels, text):
+    meta = {"levels": levels, "bucket_size": 4, "coding": coding, "bits": 8}
+    with pytest.raises(PayloadError, match=text):
+        Qsgd().open(Payload(np.float32(1).tobytes() + bytes(1), meta), Context("w", 4))

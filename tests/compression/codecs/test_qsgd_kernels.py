@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from kvstore.compression.kernels.codings import Coding, encode
-from kvstore.compression.kernels.cpu import qsgd as qsgd_numba
 from kvstore.compression.kernels.reference import qsgd as qsgd_numpy
 from tests.compression.conftest import cupy_or_skip
 
@@ -48,14 +47,16 @@ def test_twins_agree(twin: Any, n: int, d: int, s: int, l2: bool, rng: np.random
 
 @pytest.mark.parametrize("s", [7, 127])
 @pytest.mark.parametrize(("n", "d"), [(1, 2), (9, 4), (65, 64), (1001, 512), (700, 1024)])
-def test_fixed_width_decoded_in_one_pass_is_the_same(n: int, d: int, s: int, rng: np.random.Generator) -> None:
+def test_fixed_width_decoded_in_one_pass_is_the_same(
+    twin: Any, n: int, d: int, s: int, rng: np.random.Generator
+) -> None:
     for x in gradients(n, rng):
         norms, levels = qsgd_numpy.quantise(x, d, s, False, 9, 1)
         _, data, _ = encode(Coding.FIXED, levels, s)
         for add in (False, True):
             dequantised = np.full(n, 0.5, np.float32)
             qsgd_numpy.dequantise(levels, norms, d, s, dequantised, add)
-            for module in (qsgd_numpy, qsgd_numba):
+            for module in (qsgd_numpy, twin):
                 out = np.full(n, 0.5, np.float32)
                 module.decode_fixed(data, norms, d, 1 + s.bit_length(), out, add)
                 assert out.tobytes() == dequantised.tobytes()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -199,3 +200,10 @@ def run(code: str, **environment: str) -> str:
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
+
+
+def test_a_missing_numba_is_an_error_only_if_it_was_chosen(monkeypatch):
+    monkeypatch.setattr(kernels, "load", mock.Mock(side_effect=ImportError("no llvmlite")))
+    assert kernels.folder_of("auto") == "reference"
+    with pytest.raises(ConfigError, match="numba cannot be imported: no llvmlite"):
+        kernels.folder_of("numba")

@@ -1,6 +1,8 @@
 """Kernels on several threads: what runs at once, what does not, and that results do not depend on it."""
 
+import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 
@@ -96,3 +98,17 @@ def test_results_depend_neither_on_threads_nor_on_servers(make_job, monkeypatch,
     # Whether a thread of the pool gets a task depends on the scheduler.
     owners = [thread for thread in callers if not thread.name.startswith("kvstore-kernels")]
     assert len(owners) >= 3 + 3 + 2, "workers encode and decode, and servers sum, in parallel"
+
+
+def test_tasks_run_in_the_calling_thread_when_no_other_can_start(monkeypatch):
+    monkeypatch.setenv("KVSTORE_THREADS", "2")
+    pool = ThreadPoolExecutor()
+    pool.shutdown()
+    monkeypatch.setattr(threads, "_pool", lambda pid: pool)
+    assert in_parallel([threading.get_ident] * 3) == [threading.get_ident()] * 3
+
+
+def test_a_system_without_proc_uses_its_load_average(monkeypatch, tmp_path):
+    monkeypatch.setattr(threads, "_LOAD_FILE", tmp_path / "absent")
+    monkeypatch.setattr(os, "getloadavg", lambda: (2.5, 9.0, 9.0))
+    assert threads._runnable() == 2.5

@@ -128,3 +128,10 @@ def test_mistakes() -> None:
 def test_keys_of_their_own_are_given_as_a_mapping() -> None:
     with pytest.raises(ParameterError, match=r"'per_key' is \['w'\], allowed: a mapping"):
         CompressionPolicy.parse({"type": "2bit"}, ["w"])  # type: ignore[arg-type]
+
+
+def test_a_codec_with_state_on_the_servers_is_refused_where_workers_may_be_lost():
+    policy = CompressionPolicy.parse({"type": "ef21"})
+    policy.check_workers(2)
+    with pytest.raises(ParameterError, match="ef21 keeps state for lost workers"):
+        policy.check_workers(2, tolerates_loss=True)

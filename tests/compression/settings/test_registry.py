@@ -236,3 +236,7 @@ def test_decoders_are_shared() -> None:
     assert codec_named("2bit") is codec_named("2bit")
     with pytest.raises(UnknownNameError):
         codec_named("3bit")
+
+
+def test_pulls_are_turned_off_by_the_codec_none_too():
+    assert parse_params({"type": "auto", "pull": {"type": "none"}}).pull == "none"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import socket
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import click
 import pytest
@@ -19,7 +21,7 @@ from click.testing import CliRunner, Result
 
 from kvstore import __version__
 from kvstore.checkpoint.periodic import PeriodicCheckpoint, write_part
-from kvstore.config import ENVIRONMENT, Config, TransportName
+from kvstore.config import ENVIRONMENT, LONGEST, Config, TransportName
 from kvstore.errors import KVStoreError
 from kvstore.server import cli as cli_module
 from kvstore.server.cli import cli
@@ -431,3 +433,36 @@ def test_occupied_port_is_named(scheduler: tuple[str, str]) -> None:
     assert scheduler[1] in done.stderr and "Traceback" not in done.stderr
     last = done.stderr.splitlines()[-1]
     assert last == "gradkv: scheduler exited with code 2 before the job had started"
+
+
+def test_debug_logging_lets_an_unexpected_error_through(monkeypatch, caplog):
+    defect = RuntimeError("a defect")
+    monkeypatch.setattr(cli_module, "_run_server", mock.Mock(side_effect=defect))
+    caplog.set_level(logging.DEBUG)
+    assert run("server", **JOB).exception is defect
+
+
+def test_ctrl_c_outside_a_command_exits_with_130(monkeypatch):
+    monkeypatch.setattr(cli_module, "cli", mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(SystemExit, match="130"):
+        cli_module.main()
+
+
+def test_a_scheduler_without_a_launcher_opens_its_own_dashboard(monkeypatch):
+    observer = mock.Mock()
+    monkeypatch.setattr("kvstore.server.observe.web.Observer", observer)
+    monkeypatch.setattr("kvstore.server.scheduler.run.run_scheduler", lambda *arguments: 0)
+    result = run("scheduler", KVSTORE_DASHBOARD="0", **JOB)
+    with observer.call_args.args[0] as address:
+        assert result.stdout == f"dashboard at {address.url}\n"
+
+
+def test_the_grace_period_may_be_infinite(planned):
+    run("launch", "-n", "1", "--grace", "inf", "true")
+    assert planned[0].grace == LONGEST
+
+
+def test_hosts_that_get_no_worker_are_named(planned):
+    result = run("launch", "-n", "1", "-H", "localhost,spare", "--ssh-command", "false", "true")
+    assert "-n 1 leaves no worker for spare" in result.stderr
+    assert planned[0].remote_workers == 0

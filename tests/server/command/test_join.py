@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -11,16 +12,20 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
 from click.testing import CliRunner
 
 from kvstore.config import Config
-from kvstore.errors import ProtocolError
-from kvstore.network.messages import JoinAssignment
+from kvstore.errors import JoinError, ProtocolError
+from kvstore.network.messages import JoinAssignment, JoinHeartbeat
+from kvstore.network.tunnel.client import LinkStatus
 from kvstore.network.wire import Wire
 from kvstore.server.cli import cli
+from kvstore.server.launch import join as join_module
+from kvstore.server.launch import join_server
 from kvstore.server.launch.address import PublicAddress
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.join import gossip_warning, launcher_timeout
@@ -263,3 +268,47 @@ def test_a_gossip_worker_behind_a_tunnel_is_warned_that_it_needs_an_address(sett
 def test_join_waits_long_for_a_launcher_that_may_restart_its_worker(settings, has_answered, has_finished, expected):
     config = Config(num_servers=1, gateway=True, join_timeout=900.0, **settings)
     assert launcher_timeout(config, has_answered, has_finished) == expected
+
+
+@pytest.fixture
+def transport(monkeypatch):
+    """A mock in place of all sockets, which receives what is put into `arriving`. Time passes quickly."""
+    made = mock.Mock(arriving=[], **{"bind.return_value": "tcp://127.0.0.1:1"})
+    made.link.return_value = LinkStatus(problem="its address: no route")
+    made.receive = lambda seconds: [("peer", Wire().encode(made.arriving.pop()))] if made.arriving else []
+    monkeypatch.setattr("kvstore.network.zmq.ZmqTransport", lambda *arguments, **options: made)
+    monkeypatch.setattr(join_module, "ZmqTransport", lambda config: made)
+    for module in (join_module, join_server):
+        monkeypatch.setattr(module, "time", mock.Mock(monotonic=itertools.count(0, 0.25).__next__))
+    return made
+
+
+@pytest.mark.parametrize("proxy", ["", "socks5://127.0.0.1:1"])
+def test_a_private_address_is_pointed_out_unless_a_proxy_leads_there(transport, proxy):
+    with pytest.raises(JoinError, match="giving up") as raised:
+        join_module.join(["true"], {**JOB, "KVSTORE_PROXY": proxy})
+    assert ("this address is private" in str(raised.value)) == (not proxy)
+
+
+def test_a_worker_that_has_finished_succeeds_although_the_launcher_is_gone(transport, monkeypatch, capsys):
+    child = mock.Mock(returncode=0, **{"poll.return_value": 0})
+    monkeypatch.setattr(subprocess, "Popen", lambda *arguments, **options: child)
+    monkeypatch.setattr(join_module, "guard", mock.Mock())
+    transport.arriving.append(JoinAssignment(run=1, rank=0))
+    assert join_module.join(["true"], JOB) == 0
+    assert "cannot reach the launcher" in capsys.readouterr().err
+
+
+def test_a_join_is_told_that_the_checkpoint_cannot_be_read(transport):
+    transport.arriving.append(JoinHeartbeat(pieces=[0]))
+    join_server.JoinServer(Config(), RemoteWorkers(dead_after=10.0)).poll(closed_ranks=())
+    answer, _ = Wire().decode(transport.send.call_args.args[1])
+    assert answer.code == 1 and "cannot read its checkpoint" in answer.text
+
+
+@pytest.mark.parametrize("hurries", [False, True])
+def test_only_a_launcher_in_a_hurry_ends_before_a_silent_join_counts_as_lost(transport, hurries):
+    remote = RemoteWorkers(dead_after=10.0)
+    remote.receive("peer", JoinHeartbeat(), closed_ranks=())
+    join_server.JoinServer(Config(), remote).end(0, "", lambda: hurries, say=lambda line: None)
+    assert bool(remote.responding) == hurries

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, resume_text, resumed, write_part
+from kvstore.errors import CheckpointError
 from kvstore.server.launch import checkpoint_files
 from kvstore.server.launch.checkpoint_files import Download, are_here, files_to_resume, read_piece
 from kvstore.values.state import VALUE
@@ -36,3 +39,15 @@ def test_periodic_checkpoint_arrives_whole_although_pieces_are_lost_and_reordere
     np.testing.assert_array_equal(copy.read().arrays["w"][VALUE], value)
     download.remove()
     assert not copy.folder.exists()
+
+
+def test_a_repeated_piece_is_ignored_and_one_that_cannot_be_stored_is_an_error(monkeypatch):
+    monkeypatch.setattr(checkpoint_files, "PIECE", 2)
+    download = Download('["saved"]', [("saved", 4)], patience=2.0, now=0.0)
+    download.take_requests(0.0)
+    download.add(0, b"ab", 0.0)
+    download.add(0, b"xx", 0.0)
+    assert Path(json.loads(download.resume)[0]).read_bytes() == b"ab"
+    download.remove()
+    with pytest.raises(CheckpointError, match="TMPDIR chooses the directory"):
+        download.add(1, b"cd", 0.0)

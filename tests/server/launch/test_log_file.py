@@ -9,9 +9,11 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from kvstore.server.launch.log_file import piped_log_files
 from kvstore.server.launch.output import Sink
 
 GRADKV = [sys.executable, "-m", "kvstore.server"]
@@ -77,3 +79,16 @@ def test_join_finishes_with_a_full_log(tmp_path: Path) -> None:
         job.terminate()
         job.wait(120)
     assert (tmp_path / "done 1").exists() and "worker 0 | this is flushed at exit" in log.read_text()
+
+
+def test_closed_standard_streams_get_no_pipe():
+    closed = mock.patch("os.fstat", side_effect=OSError(errno.EBADF, ""))
+    with closed, mock.patch("os.pipe") as pipe, piped_log_files():
+        pipe.assert_not_called()
+
+
+def test_a_write_that_would_block_is_repeated(tmp_path):
+    blocks_once = mock.patch("os.write", wraps=os.write, side_effect=[BlockingIOError, mock.DEFAULT])
+    with (tmp_path / "log").open("wb") as file, blocks_once:
+        Sink(file.fileno()).write(b"line\n")
+    assert (tmp_path / "log").read_text() == "line\n"

@@ -247,3 +247,30 @@ def test_a_replacement_scheduler_that_knows_nobody_does_not_prove_that_a_worker_
     supervision.update_roster(NOT_STARTED)
     supervision.exited(Exit(W0, 0), 2.0)
     assert (supervision.phase, supervision.verdict) == (Phase.DRAINING, "")
+
+
+@pytest.mark.parametrize(
+    ("restarts", "verdict"), [(0, "worker 0 exited with code 3 before the job had started"), (1, "")]
+)
+def test_an_elastic_job_cannot_start_without_its_local_worker_or_a_replacement(restarts, verdict):
+    supervision = job(initial=1, restarts=restarts)
+    supervision.update_roster(NOT_STARTED)
+    supervision.exited(Exit(W0, 3), 1.0)
+    assert (supervision.verdict, supervision.policy.restarts_left) == (verdict, 0)
+
+
+@pytest.mark.parametrize(("code", "restarts_job"), [(1, True), (2, False)])
+def test_a_worker_that_refused_its_settings_does_not_restart_the_job(code, restarts_job):
+    supervision = job(restarts=1, env={"KVSTORE_CHECKPOINT_DIR": "saved"})
+    supervision.update_roster(status("lost", "active", "active", servers=["lost"]))
+    supervision.exited(Exit(W0, code), 1.0)
+    assert (supervision.is_stopped, supervision.restarts_job) == (True, restarts_job)
+
+
+@pytest.mark.parametrize(("expects_more", "phase"), [(True, Phase.DRAINING), (False, Phase.OVER)])
+def test_the_launch_does_not_wait_for_workers_that_nobody_will_start(expects_more, phase):
+    supervision = job()
+    supervision.remote.expects_more = expects_more
+    supervision.exited(Exit(W0, 0), 1.0)
+    supervision.tick(1.0 + supervision.plan.drain)
+    assert supervision.phase is phase

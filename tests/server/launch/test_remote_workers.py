@@ -235,3 +235,27 @@ def test_a_rank_is_kept_for_a_host_only_until_its_first_login():
     (exit,) = heartbeat(job, "host b again", rank=1, run=assignments(job)[-1].run, code=3)
     assert (exit.process.rank, exit.ssh_rank) == (2, 1)
     assert (job.remote.give_up(1), ranks(job)) == (2, [None, 1, None, 0, None])
+
+
+def test_a_join_gives_the_rank_of_a_local_worker_back_when_the_job_restarts():
+    job = arrived("ab", replace(ELASTIC, restarts=0))
+    job.exited(Exit(W0, 1), 1.0)
+    heartbeat(job, "c")
+    assert ranks(job) == [1, 2, 0]
+    job.remote.halt(run=0)
+    job = supervised(ELASTIC, job.remote)
+    assert (ranks(job), job.remote.running) == ([1, 2, None], 2)
+
+
+def test_dismissing_a_join_that_has_left_changes_nothing():
+    job = arrived("ab")
+    (exit,) = heartbeat(job, "a", run=1, code=3, leaves=True)
+    job.remote.dismiss(exit)
+    assert assignments(job) == [JoinAssignment(run=2, rank=2)]
+
+
+def test_a_dismissed_join_does_not_wait_for_the_next_launcher():
+    job = arrived("ab")
+    exit_and_dismiss(job, "a", 0)
+    job.remote.await_relaunch(143)
+    assert [(given.code, given.text) for given in assignments(job)] == [(0, ""), (None, AWAITS_RELAUNCH)]

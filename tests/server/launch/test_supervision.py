@@ -601,3 +601,12 @@ def test_a_supervisor_without_the_scheduler_reports_its_servers() -> None:
     assert supervision.exited(Exit(first, -9), 1.0)[0] == report(Process(Role.SERVER, 1), -9)
     assert supervision.abandoned(signal.SIGKILL) == [report(second, -9)]
     assert (supervision.phase, supervision.kills) == (Phase.OVER, True)
+
+
+@pytest.mark.parametrize(("restarts", "advice"), [(0, "With KVSTORE_MAX_RESTARTS=N"), (2, "replaced 2 times")])
+def test_under_another_launcher_a_crashed_scheduler_is_explained_by_its_restarts(restarts, advice):
+    supervision = running(restarts, share=Share(True, (0,)))
+    for _ in range(restarts):
+        play(supervision, ("exited", Exit(SCHED, -9), 1.0), ("started", SCHED, 1.0))
+    (said,) = supervision.exited(Exit(SCHED, -9), 2.0)
+    assert advice in said.text and supervision.is_stopped

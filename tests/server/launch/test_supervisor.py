@@ -7,21 +7,29 @@ import re
 import signal
 import socket
 import sys
+import tempfile
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
+from unittest import mock
 
 import psutil
 import pytest
 
+from kvstore.errors import KVStoreError
+from kvstore.launchers import guard
 from kvstore.launchers.link import SchedulerLink
-from kvstore.network.messages import Exited, Status
+from kvstore.network.messages import Exited, JoinHeartbeat, Status
+from kvstore.server.launch import event_loop, supervisor
+from kvstore.server.launch.address import PublicAddress
+from kvstore.server.launch.children import Children
+from kvstore.server.launch.output import Sink
 from kvstore.server.launch.plan import Plan
 from kvstore.server.launch.supervisor import supervise
-from kvstore.shared_types import Role
-from tests.server.launch.jobs import status
+from kvstore.shared_types import MUST_RESTART, Role
+from tests.server.launch.jobs import NOT_STARTED, SCHED, W0, status
 
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
@@ -287,3 +295,82 @@ def test_signal_handlers_and_descriptors_are_given_back(tmp_path: Path, make_pla
 def test_a_program_for_torchrun_gets_a_hint(tmp_path: Path, make_plan: Planner) -> None:
     result = Result(make_plan("raise ValueError('environment variable RANK expected, but not set')"), tmp_path)
     assert f"\n  torchrun --nproc-per-node 2 --no-python {sys.executable} " in result.err
+
+
+@pytest.fixture
+def mocked(monkeypatch):
+    """Mocks of the `children`, the `link` and the `Gateway`. A process has exited once it is in `codes`."""
+    mocks = mock.Mock(codes={})
+
+    def start(process, port, on_endpoint):
+        if process == SCHED and SCHED not in mocks.codes:
+            on_endpoint("tcp://127.0.0.1:1")
+        elif process != SCHED and on_endpoint:
+            on_endpoint("ipc://server")
+
+    mocks.children.configure_mock(start=start, exit_code=mocks.codes.get, wants_torchrun=False)
+    mocks.children.wait.side_effect = [None] * 10  # a job that takes longer fails its test
+    mocks.children.is_suspended.return_value = False
+    mocks.children.strays.return_value = set()
+    mocks.Gateway.return_value.address = PublicAddress(host="127.0.0.1")
+    monkeypatch.setattr(event_loop, "Children", lambda *arguments: mocks.children)
+    monkeypatch.setattr(supervisor, "SchedulerLink", lambda *arguments, **options: mocks.link)
+    monkeypatch.setattr(supervisor, "Gateway", mocks.Gateway)
+    return mocks
+
+
+def test_a_scheduler_that_exits_without_an_address_fails_the_launch(mocked, make_plan, capfd):
+    mocked.codes[SCHED] = 0
+    assert supervise(make_plan("")) == 1
+    assert "before the job had started" in capfd.readouterr().err
+
+
+def test_a_worker_that_begins_to_wait_for_a_command_without_a_store_is_noticed(mocked, make_plan, capfd):
+    mocked.codes[W0] = 0
+    mocked.link.ask.side_effect = [NOT_STARTED, status("vacant", "joining", servers=["joining"])]
+    assert supervise(make_plan("")) == 1
+    assert "the job cannot start, because worker 0 exited" in capfd.readouterr().err
+
+
+def test_a_remote_worker_that_fails_as_the_scheduler_asks_for_a_restart_keeps_its_place(mocked, make_plan):
+    def fail(closed_ranks):
+        remote = mocked.Gateway.call_args.args[2]
+        remote.receive("a", JoinHeartbeat(), closed_ranks)
+        remote.receive("a", JoinHeartbeat(run=remote.by_node["a"].assignment.run, code=1), closed_ranks)
+        mocked.codes[SCHED] = MUST_RESTART
+
+    mocked.Gateway.return_value.join_server.poll = fail
+    mocked.link.ask.return_value = status("active", "lost")
+    assert supervise(make_plan("", remote_workers=1, grace=0.0, notice=0.0)) == MUST_RESTART
+    assert list(mocked.Gateway.call_args.args[2].placed) == [1]
+    mocked.Gateway.return_value.add.assert_called_once_with(SCHED, 1)  # a server without a port gets no route
+
+
+def test_remote_workers_learn_that_the_launcher_has_crashed(mocked, make_plan):
+    mocked.children.wait.side_effect = MemoryError
+    with pytest.raises(MemoryError):
+        supervise(make_plan("", remote_workers=1))
+    assert mocked.Gateway.return_value.join_server.end.call_args.args == (1, "the job's launcher has failed")
+
+
+def test_a_guard_that_cannot_start_fails_the_launch(make_plan, monkeypatch, tmp_path):
+    monkeypatch.setattr(tempfile, "mkdtemp", lambda **options: str(tmp_path))
+    monkeypatch.setattr(guard, "Guard", mock.Mock(side_effect=OSError("no more processes")))
+    with pytest.raises(KVStoreError, match="guard process: no more processes"):
+        supervise(make_plan(""))
+
+
+def test_a_process_that_cannot_be_terminated_is_named_and_its_last_output_is_shown(make_plan, monkeypatch, capfd):
+    reading, writing = os.pipe()
+    child = mock.Mock(stdout=os.fdopen(reading, "rb"), stderr=None)
+    monkeypatch.setattr("subprocess.Popen", lambda *arguments, **options: child)
+    monkeypatch.setattr("kvstore.server.launch.children.guard", mock.Mock(**{"end.return_value": {4711}}))
+    monkeypatch.setattr("kvstore.server.launch.children.LAST_OUTPUT", 0.0)
+    children = Children(make_plan(""), Sink(1), Sink(2))
+    children.start(W0, 1)
+    with os.fdopen(writing, "wb", buffering=0) as output:
+        children.selector.get_key(reading).data()  # a spurious wakeup is not the end of the output
+        output.write(b"half a line")
+        children.wait(60.0)
+        children.close(0.0, lambda: False)
+    assert tuple(capfd.readouterr()) == ("worker 0 | half a line\n", "gradkv: could not terminate 4711\n")

@@ -65,3 +65,15 @@ def test_wrong_options_are_told(options: list[str], text: str) -> None:
     result = CliRunner().invoke(cli, ["bench-codec", *options])
     assert result.exit_code == 2
     assert text in result.stderr
+
+
+def test_the_command_measures_random_gradients_by_default(monkeypatch):
+    monkeypatch.setattr("kvstore.server.measure.codecs.resnet50_shapes", lambda: [(200, 300), (40_000,)])
+    result = CliRunner().invoke(cli, ["bench-codec", "--codec", "2bit", "--repeats", "1"])
+    assert result.exit_code == 0 and "0.1 million elements" in result.stdout
+
+
+def test_a_gradient_of_zeros_has_no_threshold(tmp_path):
+    np.save(tmp_path / "x.npy", np.zeros(100))
+    result = CliRunner().invoke(cli, ["bench-codec", "--array", str(tmp_path / "x.npy"), "--codec", "2bit"])
+    assert "thresholds of 0 to 0" in result.stdout, result.output

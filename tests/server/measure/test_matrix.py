@@ -64,6 +64,7 @@ def test_every_form_gives_the_clean_result(tmp_path, form):
         (",A,B,Total\nA,0,1,1\nB,1,0,1\nTotal,1,1,2\n", "'Total' is not a worker"),
         (b"PK\x03\x04", "save the sheet as CSV"),
         ("", "no numbers"),
+        ("Mbit/s or MB/s\n0,5\n5,0\n", "several units, MB/s and Mbit/s"),
     ],
 )
 def test_what_is_ambiguous_or_wrong_is_refused_with_its_place(tmp_path, content, text):

@@ -200,3 +200,18 @@ def test_the_command_ends_with_the_code_to_write() -> None:
     done = CliRunner().invoke(cli, ["plan", "--bandwidth", "10mbit", "--params", "12.5"], catch_exceptions=False)
     assert done.exit_code == 0
     assert "LocalSteps(model, optimizer=optimizer, sync_every=" in " ".join(done.output.split())
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "error"),
+    [("--latency", "soon", "'soon', allowed"), ("--params", "many", "'many', allowed"), ("--params", "0", "means 0")],
+)
+def test_an_invalid_amount_is_refused(option, text, error):
+    result = CliRunner().invoke(cli, ["plan", option, text])
+    assert result.exit_code == 2 and error in result.stderr
+
+
+def test_a_doubtful_parameter_count_and_heavy_packet_loss_are_pointed_out():
+    result = CliRunner().invoke(cli, ["plan", "--params", "500000", "--loss", "6%"])
+    assert "for 500,000 parameters, write 0.5M" in result.stderr
+    assert "Above 5 % packet loss" in result.stdout

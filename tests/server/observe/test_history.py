@@ -34,6 +34,7 @@ def test_the_worker_that_the_others_wait_for_is_named() -> None:
         (worker(1, report(61, 122, only_zeros=True)), 1, "contributes nothing: its gradients are all zero"),
         (worker(1, report(70, 121)), 10, "the others have waited 9 s for its push of round 122"),
         (worker(1, report(61, 121)), 1, None),
+        (worker(1, None), 1, None),
         (worker(1, report(60, 120), "left", 40.0), 1, None),
     ],
 )

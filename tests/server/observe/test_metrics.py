@@ -10,13 +10,16 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from msgspec import structs
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore import __version__
 from kvstore.network.messages import Status
+from kvstore.network.report import Report
 from kvstore.server.observe.history import History
 from kvstore.server.observe.metrics import metrics_text
 from kvstore.server.observe.web import Address, Observer
+from kvstore.shared_types import Role
 from tests.server.observe.job import diverged, history, report, status, worker
 
 NO_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -102,3 +105,12 @@ def test_metrics_are_served_while_the_scheduler_goes_on() -> None:
                 NO_PROXY.open(url.replace("metrics", "data"), timeout=30)
         finally:
             observer.close()
+
+
+def test_workers_are_counted_by_state_and_pushes_by_staleness():
+    job, server = History(), structs.replace(worker(0, Report(staleness=[(1, 5), (3, 2)])), role=Role.SERVER)
+    job.add(status(worker(0, None, "lost"), worker(1, None, "joining"), worker(2, None, "joining"), server), 0.0)
+    values = read(metrics_text(job))
+    assert [values["gradkv_workers", state] for state in ("live", "dead", "joining")] == [0, 1, 2]
+    assert [values["gradkv_staleness_rounds_bucket", bound] for bound in ("0.0", "1.0", "2.0", "4.0")] == [0, 5, 5, 7]
+    assert values["gradkv_staleness_rounds_sum",] == 11

@@ -122,3 +122,10 @@ def test_before_its_start_an_elastic_job_misses_only_the_workers_that_it_waits_f
     config = Config(num_workers=4, num_servers=2, max_workers=4, min_workers=1, initial_workers=2)
     rows = Membership(config, "job").status(0, 0.0).processes
     assert [(row.rank, row.state) for row in rows] == [(2, "vacant"), (3, "vacant")]
+
+
+def test_the_refusal_of_a_large_job_names_only_its_first_workers():
+    scheduler = Membership(Config(num_workers=9, num_servers=2), "job")
+    for rank in range(9):
+        scheduler.receive(f"n{rank}", register(W, rank, num_workers=9), (), 0.0)
+    assert str(refusal(scheduler, register(num_workers=9))).endswith("worker 7 (host new, pid 5) ...")

@@ -309,3 +309,8 @@ def test_a_value_that_the_scheduler_has_to_read_is_checked(topic):
     with pytest.raises(ProtocolError, match="worker 0 sent"):
         collective.call(gather(0, "[", topic=topic), 0.0)
     assert not collective.waits
+
+
+def test_a_restarted_scheduler_has_no_description_for_a_joiner():
+    (answer,) = Collective(2).call(gather(1, "{}", 1, Subject.DATA.topic), 0.0, incarnation=1)
+    assert values_of(answer) == []

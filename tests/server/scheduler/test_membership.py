@@ -386,3 +386,51 @@ def test_status_has_the_latest_report_of_each_process(started: Driver) -> None:
     started.receive("w1", Leave(sequence=5, report=first), 1.0)
     reports = {process.rank: process.report for process in started.scheduler.status(0, 1.0).processes[:2]}
     assert reports == {0: last, 1: first}
+
+
+def training(*ranks, **settings):
+    """A job whose workers asked for these ranks, and have pushed."""
+    driver = Driver(structs.replace(CONFIG, **settings))
+    driver.receive("s0", SERVER, 0.0)
+    for node, rank in zip(("w0", "w1"), ranks, strict=True):
+        driver.receive(node, register(Role.WORKER, rank), 0.0)
+    for node in ("w0", "w1"):
+        driver.receive(node, Beat(trains=True), 0.0)
+    return driver
+
+
+@pytest.mark.parametrize(("rank", "answer"), [(None, Start), (1, Waiting)])
+def test_a_worker_without_a_rank_replaces_only_one_that_asked_for_none(rank, answer):
+    driver = training(0, rank, min_workers=1)
+    driver.receive("launcher", Exited(role=Role.WORKER, rank=1, code=1), 1.0)
+    assert isinstance(dict(driver.receive("new", WORKER, 2.0))["new"], answer)
+
+
+def test_a_registration_that_arrives_after_its_sender_has_left_is_ignored(started):
+    started.receive("w1", Leave(sequence=1), 1.0)
+    assert started.receive("w1", WORKER, 1.1) == []
+
+
+def test_the_last_worker_of_an_elastic_job_may_finish_below_the_minimum():
+    driver = training(0, 1, min_workers=2, max_workers=2)
+    driver.receive("w0", Leave(sequence=1), 0.1)
+    assert driver.tick(0.2) == []
+    assert driver.scheduler.table.workers[1].is_live
+
+
+def test_a_joiner_ends_the_wait_for_the_minimum(caplog):
+    driver = training(0, 1, min_workers=2, max_workers=2, join_timeout=1.0)
+    driver.receive("launcher", Exited(role=Role.WORKER, rank=1, code=1), 0.1)
+    driver.tick(0.2)
+    driver.receive("new", register(Role.WORKER, 1), 0.3)
+    driver.tick(2.0)
+    assert caplog.messages[-1] == "the job has its minimum of workers again (--min-workers 2)"
+    assert not driver.scheduler.finished
+
+
+def test_a_joiner_reconnects_although_an_older_roster_shows_its_slot_vacant():
+    driver = Driver(structs.replace(CONFIG, min_workers=1, max_workers=2, job="j1"))
+    older = Roster(gone=[Gone(Role.WORKER, 1, True, vacant=True)])
+    driver.receive("s0", register(Role.SERVER, 0, job="j1", roster=older), 0.0)
+    ((_, answer),) = driver.receive("w1", register(Role.WORKER, 1, job="j1", incarnation=1), 0.1)
+    assert (answer.rank, answer.incarnation, answer.roster.gone) == (1, 1, [])

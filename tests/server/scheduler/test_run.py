@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.loop import Loop
 from kvstore.runtime.member import Member, MemberState
 from kvstore.runtime.state_machine import SCHEDULER, Action, Send
+from kvstore.server.scheduler import run as run_module
 from kvstore.server.scheduler.run import run_scheduler
 from kvstore.shared_types import Frame, Role
 
@@ -244,6 +246,13 @@ def main(kind: str, port: int, workers: int) -> int:
 def say(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
+
+
+def test_all_addresses_of_a_scheduler_get_the_port_of_the_first(monkeypatch):
+    monkeypatch.setattr(run_module, "bind_endpoints", lambda config: ["tcp://127.0.0.2:0", "tcp://127.0.0.1:0"])
+    transport = mock.Mock(**{"bind.return_value": "tcp://127.0.0.2:4711"})
+    assert run_module._bind(transport, config(0)) == "tcp://127.0.0.2:4711"
+    transport.bind.assert_called_with("tcp://127.0.0.1:4711")
 
 
 if __name__ == "__main__":

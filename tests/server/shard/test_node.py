@@ -12,8 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.periodic import PeriodicCheckpoint
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
-from kvstore.errors import ConfigError
+from kvstore.errors import ConfigError, ProtocolError, ServerError
 from kvstore.network.messages import (
     Ack,
     AskStatus,
@@ -21,15 +22,20 @@ from kvstore.network.messages import (
     AssignEntry,
     Beat,
     Failed,
+    GetPiece,
     Leave,
+    PutPiece,
     SetCompression,
     SetOptimizer,
     Start,
     Status,
+    TakeSnapshot,
 )
 from kvstore.optimizer.spec import make_spec, spec_to_json
 from kvstore.runtime.state_machine import SCHEDULER, Adopt, Send
+from kvstore.server.shard.checkpoint.periodic import PartWriter
 from kvstore.server.shard.node import ServerStateMachine, import_modules
+from tests.server.shard.conftest import f
 
 MakeCluster = Callable[..., Any]
 
@@ -176,3 +182,43 @@ sys.exit(node.run_server(Config(role=node.Role.SERVER, root_uri="127.0.0.1", roo
                 assert server.wait(20) == 143
             finally:
                 server.kill()
+
+
+def snapshot(number, key="w"):
+    return TakeSnapshot(
+        sequence=number, rank=0, round=number, keys=[key], rounds=[number], user_state={}, with_model=True
+    )
+
+
+@pytest.mark.parametrize(
+    ("message", "kind", "text"),
+    [
+        (PutPiece(sequence=1, rank=0, parcel="state", piece=0), ProtocolError, "arrived with 0 frames"),
+        (GetPiece(sequence=1, rank=0, parcel="state", piece=0), ServerError, "asked for state too late"),
+        (snapshot(1), ConfigError, "has no checkpoint directory"),
+    ],
+)
+def test_a_request_that_cannot_be_served_is_refused(make_cluster, message, kind, text):
+    server = make_cluster(workers=1, servers=1).simulator.machine("server-0")
+    with pytest.raises(kind, match=text):
+        server.receive("worker-0", message, (), 0.0)
+
+
+@pytest.mark.parametrize(("key", "text"), [("x", "not on this server"), ("w", "already past round 0")])
+def test_a_checkpoint_of_an_unknown_key_or_a_past_round_is_refused(w, tmp_path, key, text):
+    for rank in range(2):
+        w.push(rank, "w", 1, f(1, 1))
+    with pytest.raises(ProtocolError, match=text):
+        PartWriter(lambda write: None).take(snapshot(0, key), w.shard, PeriodicCheckpoint(tmp_path, 0, "job", 1), 0, [])
+
+
+def test_a_later_checkpoint_replaces_one_that_is_incomplete(w, tmp_path):
+    w.assign("v", f(0, 0))
+    writes = []
+    writer = PartWriter(writes.append)
+    first = writer.take(snapshot(1), w.shard, PeriodicCheckpoint(tmp_path, 1, "job", 1), 0, [])
+    writer.take(snapshot(2, "v"), w.shard, PeriodicCheckpoint(tmp_path, 2, "job", 1), 0, [])
+    assert "round 2 was requested before this one was written" in str(first.exception(0))
+    for rank in range(2):
+        w.push(rank, "w", 1, f(1, 1))
+    assert writes == []

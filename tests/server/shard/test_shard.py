@@ -4,13 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 
 from kvstore.compression.policy import CompressionPolicy, policy_to_json
-from kvstore.errors import ConfigError, KVStoreError, MismatchError, ProtocolError, UnknownNameError
+from kvstore.compression.registry import codec_named
+from kvstore.errors import (
+    CheckpointError,
+    ConfigError,
+    KeyNotInitializedError,
+    KVStoreError,
+    MismatchError,
+    ProtocolError,
+    UnknownNameError,
+)
 from kvstore.network.messages import (
+    Assign,
+    AssignEntry,
+    ChunkEntry,
+    Declare,
+    KeyEntry,
+    Pull,
     Push,
     PushEntry,
     ReadState,
@@ -21,9 +37,15 @@ from kvstore.network.messages import (
     Values,
     WriteState,
 )
+from kvstore.network.messages.rows import ROWS, RowQuery
 from kvstore.runtime.state_machine import Send
+from kvstore.server.shard.dense import DenseChunk
 from kvstore.server.shard.push_pull import NEAR
 from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
+from kvstore.shared_types import OnStale
+from kvstore.values.digests import ZEROS
+from kvstore.values.magnitude import Magnitude
+from kvstore.values.rows import Rows, rows_to_frame
 from tests.server.shard.conftest import f
 
 # --- rounds -----------------------------------------------------------------------------------------------------------
@@ -415,3 +437,104 @@ def test_a_push_too_far_ahead_to_be_kept_is_asked_for_once_it_is_not(w: Any) -> 
         assert "w0 Again" not in answers
         answers = w.push(0, "w", done, f(1, 1)) + w.push(1, "w", done, f(1, 1))
     assert answers[0] == f"w0 ack {number + 3}" and "w0 Again" in answers
+
+
+def test_a_broadcast_fails_at_once_if_an_earlier_round_can_never_complete(w):
+    w.push(0, "w", 1, f(1, 1))
+    assert w.assign("w", f(5, 5), epoch=2, round=1) == []
+    (answer,) = w.gone(1)
+    assert answer.startswith("w0 failed 3: PeerLostError worker 1 was lost")
+
+
+def test_the_waiting_declaration_of_a_lost_replacement_is_dropped(w):
+    entries = [KeyEntry("w", (2,), "float32", 1, True)]
+    assert w.send(1, Declare(sequence=1, rank=1, entries=entries, timeout=10.0, incarnation=1)) == []
+    w.roster.note_replacement(1, 2)
+    assert w.declare(0, "w") == ["w0 ack 2"]
+    assert w.tick(1000.0) == []
+
+
+def test_the_learning_rate_of_an_unknown_key_is_refused(w):
+    with pytest.raises(KeyNotInitializedError, match="'x' is not initialized"):
+        w.send(0, SetLearningRate(sequence=2, rank=0, learning_rate=0.1, key="x"))
+
+
+def test_a_codec_that_accumulates_whole_keys_is_refused(w, monkeypatch):
+    monkeypatch.setattr(type(codec_named("ef21")), "unit", "key")
+    assert "'ef21' accumulates whole keys" in w.push(0, "w", 1, b"", "ef21")[0]
+
+
+def test_a_sum_without_memory_aborts_its_round(w, monkeypatch):
+    monkeypatch.setattr(DenseChunk, "store_sum", mock.Mock(side_effect=MemoryError("8 GiB")))
+    for rank in range(2):
+        w.push(rank, "w", 1, f(1, 1))
+    assert "ServerError a server does not have the memory for the sum of key 'w' (8 GiB)" in w.pull(0, "w", 1)[0]
+
+
+def test_a_new_optimizer_waits_for_asynchronous_pushes_that_were_overtaken(make_shard):
+    shard = make_shard()
+    shard.assign("w", f(0, 0), sync=False)
+    shard.set_optimizer(0, "sgd", learning_rate=1.0)
+    shard.push(0, "w", 2, f(2, 2))
+    assert shard.set_optimizer(0, "sgd", turn=2, learning_rate=100.0) == []
+    shard.push(0, "w", 1, f(1, 1))
+    shard.push(0, "w", 3, f(1, 1))
+    assert shard.pull(0, "w", 3) == ["w0 w@3 [-103.0, -103.0]"]
+
+
+# --- row-sparse keys --------------------------------------------------------------------------------------------------
+
+
+def assign_table(shard, sync=True, **facts):
+    entry = AssignEntry("t", (100, 2), "float32", 1, sync, row_sparse=True, digest=ZEROS, **facts)
+    return shard.send(0, Assign(sequence=shard.next(), rank=0, entries=[entry], timeout=10.0), b"")
+
+
+def row(number, value):
+    return bytes(rows_to_frame(Rows(np.array([number]), np.full((1, 2), value, np.float32))))
+
+
+def pull_of_rows(rank, number, **query):
+    entry = ChunkEntry("t", 0, number, 1, rows=RowQuery(0, **query))
+    return Pull(sequence=9, rank=rank, entries=[entry], timeout=10.0)
+
+
+@pytest.mark.parametrize(
+    ("pieces", "text"),
+    [
+        ([{"workers": 2}], "pushed a machine's sum"),
+        ([{"magnitude": Magnitude(1.0, 1, 10.0)}], "pushed a pseudo-gradient"),
+        ([{"meta": {"piece": piece, "pieces": 2}} for piece in range(2)], "unique across the pieces"),
+    ],
+)
+def test_an_invalid_push_of_rows_is_refused(w, pieces, text):
+    assign_table(w)
+    entries = [PushEntry("t", 0, 1, ROWS, **fields) for fields in pieces]
+    assert text in w.send(0, Push(sequence=3, rank=0, entries=entries), *[row(7, 1)] * len(entries))[0]
+
+
+def test_a_pull_of_more_rows_than_fit_a_frame_is_refused(w):
+    assign_table(w)
+    (answer,) = w.send(0, pull_of_rows(0, 0, by_ids=True), np.arange(100, dtype=np.uint32))
+    assert "ProtocolError a pull of key 't' asks for more than" in answer
+
+
+def test_a_table_refuses_the_state_of_another_optimizer(w):
+    assign_table(w)
+    with pytest.raises(CheckpointError, match="does not match that of the key's optimizer"):
+        w.send(0, WriteState(sequence=3, rank=0, key="t", chunk=0, step=1, names=["state:mean"], dtypes=["float32"]))
+
+
+def test_a_table_without_memory_is_refused(w, monkeypatch):
+    monkeypatch.setattr("kvstore.server.shard.rows.chunk.Table", mock.Mock(side_effect=MemoryError("8 GiB")))
+    assert "the memory for its part of key 't' (8 GiB): use more servers" in assign_table(w)[0]
+    assert w.stored_keys() == ["w"]
+
+
+def test_the_rows_of_a_dropped_push_come_back_unchanged(w):
+    assign_table(w, sync=False, staleness=0, on_stale=OnStale.DROP)
+    w.set_optimizer(0, "sgd", learning_rate=1.0)
+    w.push(0, "t", 1, row(7, 1), ROWS)
+    w.push(1, "t", 1, row(7, 50), ROWS)
+    (answer,) = w.shard.receive("w1", pull_of_rows(1, 1, touched=True), [], w.now)
+    assert bytes(answer.frames[0]) == row(7, -1)

@@ -28,6 +28,7 @@ from kvstore.network.messages import (
     Values,
     WriteState,
 )
+from kvstore.network.messages.broadcast import Supply
 from kvstore.shared_types import Failure, Frame, OnStale
 from tests.server.shard.conftest import f
 
@@ -68,6 +69,7 @@ def write(*names: str, key: str = "w", dtype: str = "float32") -> WriteState:
         (write("value", "__class__"), [bytes(8), bytes(8)]),
         (SetOptimizer(sequence=1, rank=0, turn=7, spec="{}", timeout=1.0), []),
         (SetLearningRate(sequence=1, rank=0, learning_rate=0.1), []),
+        (Supply(sequence=1, rank=0, entries=[]), [bytes(8)]),
         (Ack(sequences=[1]), []),
         (Values(entries=[]), []),
     ],

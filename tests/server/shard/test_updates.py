@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.sparse import Ef21, Ef21Params
-from kvstore.errors import ArrayError, PayloadError, ServerError
+from kvstore.errors import ArrayError, PayloadError, ProtocolError, ServerError
 from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer, OptimizerParams, create_optimizer, make_spec
 from kvstore.runtime.roster import RosterCopy
@@ -19,8 +19,9 @@ from kvstore.server.shard.installed_optimizer import Optimizers
 from kvstore.server.shard.keys import KeyTable
 from kvstore.server.shard.quorum import Quorum
 from kvstore.server.shard.stored import StoredKey
-from kvstore.server.shard.updates import MAX_ROUNDS_AHEAD
+from kvstore.server.shard.updates import KEPT_FAILURES, MAX_ROUNDS_AHEAD
 from kvstore.shared_types import Failure, Role
+from kvstore.values.magnitude import Magnitude
 from tests.simulator.invariants import check_key
 
 Array = np.ndarray[Any, Any]
@@ -404,3 +405,27 @@ def test_rounds_that_lack_a_living_worker_stay_open() -> None:
     harness.push(0, 1, 1.0)
     harness.updates.apply_complete_rounds(excuse_absent=True)
     assert harness.updates.missing(harness.stored.chunks[0]) == [1, 2]
+
+
+def test_an_asynchronous_key_refuses_the_sum_of_a_machine():
+    harness = Harness(2, sync=False)
+    harness.install("test")
+    with pytest.raises(ProtocolError, match="pushed a machine's sum"):
+        harness.updates.push(harness.stored.chunks[0], 0, PushEntry("w", 0, 1, "none", workers=2), bytes(8))
+
+
+def test_only_the_latest_aborted_rounds_are_remembered():
+    harness = Harness(2, workers=1)
+    for number in range(1, KEPT_FAILURES + 3):
+        harness.refuse(0, number)
+    assert harness.updates.why_aborted(harness.stored.chunks[0], 0, 0, 100).round == 3
+
+
+def test_only_the_latest_rounds_that_left_a_worker_out_are_remembered():
+    harness = Harness(2, workers=3)
+    chunk, rounds = harness.stored.chunks[0], range(1, KEPT_FAILURES + 3)
+    for number in rounds:
+        for rank, norm in enumerate([1.0, 1.0, 1e6]):
+            entry = PushEntry("w", 0, number, "none", magnitude=Magnitude(norm, 1, 10.0))
+            harness.updates.push(chunk, rank, entry, bytes(8))
+    assert list(chunk.left_out) == list(rounds[2:])

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
+from kvstore.compression.codec import Context
 from kvstore.compression.encoder import KeyEncoder
-from kvstore.compression.registry import parse_params
+from kvstore.compression.registry import codec_named, parse_params
+from kvstore.errors import PayloadError
 from tests.compression.conftest import received
 
 
@@ -29,3 +32,11 @@ def test_takes_a_third_of_a_bit_per_element(rng: np.random.Generator) -> None:
     encoder = KeyEncoder("w", gradient.size, gradient.dtype)
     chunks = encoder.encode(encoder.prepare(gradient, parse_params({"type": "sparseloco"})))
     assert 10 / 32 < 8 * sum(chunk.nbytes for chunk in chunks) / gradient.size < 1 / 3
+
+
+def test_a_level_that_is_not_finite_is_refused(rng):
+    codec, ctx = codec_named("sparseloco"), Context("w", 256)
+    payload, _ = codec.encode(rng.random(ctx.n, "f4"), None, ctx)
+    payload.data[:4] = 0xFF
+    with pytest.raises(PayloadError, match="infinity or NaN"):
+        codec.open(payload, ctx)

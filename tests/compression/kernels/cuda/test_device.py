@@ -2,9 +2,10 @@
 
 import importlib
 
+import numpy as np
 import pytest
 
-from kvstore.errors import NotSupportedError
+from kvstore.errors import ArrayError, NotSupportedError
 from tests.simulator import pretend_cupy
 
 
@@ -21,3 +22,9 @@ def test_an_unknown_gpu_gets_ptx_and_an_unfit_one_a_clear_error():
         cupy.cuda.runtime.is_hip = True
         with pytest.raises(NotSupportedError, match="built for ROCm"):
             binary("dense", "90")
+
+
+@pytest.mark.parametrize("array", [np.zeros(4), np.zeros(3, "f4"), np.zeros(8, "f4")[::2]])
+def test_an_array_that_a_kernel_would_misread_is_refused(array):
+    with pretend_cupy.installed(None), pytest.raises(ArrayError, match="contiguous float32 array of 4 elements"):
+        importlib.import_module("kvstore.compression.kernels.cuda.device").check(array, np.float32, 4)

@@ -91,6 +91,7 @@ def test_only_this_machine_without_a_user_needs_no_ssh():
         ("-H a --remote-workers 1", "--remote-workers is for `gradkv join`"),
         ("-n 1 --remote-dir x", "--remote-dir needs --hosts"),
         ("-H a --ssh-command /absent", "cannot run '/absent'"),
+        ("-H a --ssh-command 'false", "No closing quotation"),
         ("-H a -x NOT_SET_ANYWHERE", "it is not set"),
     ],
 )
