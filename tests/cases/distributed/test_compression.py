@@ -19,7 +19,6 @@ if TYPE_CHECKING:  # of the prelude that every worker's script begins with
 
     caught: Caught = None  # type: ignore[assignment]
 
-TWO_BIT = {"type": "2bit", "threshold": "0.5"}
 AS_CHOSEN = {"KVSTORE_KERNELS": "auto"}
 SMALL_CHUNKS = {"KVSTORE_CHUNK_ELEMENTS": "64"}
 CHUNKS = {"KVSTORE_CHUNK_ELEMENTS": "16384"}

@@ -20,7 +20,6 @@ from kvstore.shared_types import Failure
 pytestmark = pytest.mark.slow
 
 MakeJob = Callable[..., Any]
-Array = np.ndarray[Any, Any]
 TWO_BIT = {"type": "2bit", "threshold": "1"}
 EF21 = {"type": "ef21", "ratio": 0.9}
 
