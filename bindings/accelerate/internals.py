@@ -14,6 +14,7 @@
 | the class `DataLoaderDispatcher` | recognized | a data loader does not say whether it broadcasts its batches |
 | `gradient_state.active_dataloader`, its `rng_types` | read; cleared | each pass would begin with a broadcast |
 | the class `BatchSamplerShard` | recognized | a prepared loader keeps no reference to the original |
+| the `generator` of a prepared loader's sampler | set, if it is None | `prepare` sets it only in several processes |
 | `state.parallelism_config`, `device_mesh` | set, in a Trainer | the accelerator exists before a callback is called |
 | PyTorch's `DefaultSavePlanner` | replaced during `save_state` | accelerate takes no planner for sharded state dicts |
 """
@@ -29,8 +30,8 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
+import torch
 from torch import nn
-from torch.utils.data import IterableDataset
 
 from kvstore.bindings.frameworks.patches import (
     Patches,
@@ -142,13 +143,18 @@ def unprepared_loader(accelerator: Any, make_loader: Callable[[], Any]) -> Any:
 
 
 def unsharded_batch_sampler(loader: Any) -> Any:
-    """Return the batch sampler of a prepared loader as it was before. A stream has none."""
-    if isinstance(loader.dataset, IterableDataset):
-        return None
+    """Return the batch sampler of a prepared loader as it was before."""
     batch_sampler = loader.batch_sampler
     if isinstance(batch_sampler, sys.modules["accelerate"].data_loader.BatchSamplerShard):
         return batch_sampler.batch_sampler
-    return batch_sampler or loader.sampler
+    return batch_sampler
+
+
+def add_generator(batch_sampler: Any) -> None:
+    """`prepare` does this only on a machine of several processes, but all machines have to draw the same batches."""
+    sampler: Any = getattr(batch_sampler, "sampler", None)
+    if hasattr(sampler, "generator") and sampler.generator is None:
+        sampler.generator = torch.Generator().manual_seed(torch.initial_seed())
 
 
 def add_hooks(

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch.utils.data import BatchSampler
+from torch.utils.data import BatchSampler, IterableDataset
 
 from kvstore.bindings.accelerate import internals
 from kvstore.bindings.frameworks.local_training import LocalTraining
@@ -101,14 +101,17 @@ def unprepared(accelerator: Any, loader: Any) -> Any:
     """Return a loader over the whole dataset, as it was before `accelerator.prepare`. Raises ConfigError."""
     if not any(loader is prepared for prepared in internals.prepared(accelerator).loaders):
         return loader
-    batch_sampler = internals.unsharded_batch_sampler(loader)
-    if batch_sampler is None:
+    if isinstance(loader.dataset, IterableDataset):
         if accelerator.num_processes > 1 and not internals.dispatches_batches(loader):
             raise ConfigError(
                 "accelerator.prepare has sharded this stream over the processes of one machine: leave the loader out "
                 "of prepare, and pass it to share_data as it is"
             )
         return loader_like(loader, batch_size=loader.batch_size)
+    batch_sampler = internals.unsharded_batch_sampler(loader)
+    if batch_sampler is None:
+        return loader  # `share_data` says what is wrong
+    internals.add_generator(batch_sampler)
     if type(batch_sampler) is not BatchSampler:
         return loader_like(loader, batch_sampler=batch_sampler)
     return loader_like(

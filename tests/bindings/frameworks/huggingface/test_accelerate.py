@@ -1,10 +1,17 @@
 """The binding for accelerate in this process: alone, and as the one worker of a job of threads."""
 
+import atexit
+import copy
+import gc
+import itertools
 from importlib.util import find_spec
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
+from kvstore.errors import ConfigError, NotSupportedError, ParameterError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -22,6 +29,7 @@ class Script:
 
         from kvstore.bindings.accelerate import use_local_steps
 
+        gc.freeze()  # `free_memory` collects, which is slow among the objects of freshly imported packages
         self.accelerator, self.rates = Accelerator(cpu=True), {}
         model = torch.nn.Linear(1, 1)
         self.adam = torch.optim.AdamW(model.parameters(), 1.0)
@@ -38,6 +46,38 @@ class Script:
         self.optimizer.step()
         self.schedule.step()
         self.optimizer.zero_grad()
+
+    def train(self, loader):
+        """Return the batches of one pass."""
+        batches = []
+        for batch in loader:
+            batches.append(batch.tolist())
+            self.step()
+        return batches
+
+    def prepare(self, loader, processes):
+        """Prepare a loader as the first of so many processes of a machine would."""
+        with mock.patch.object(type(self.accelerator), "num_processes", processes):
+            return self.accelerator.prepare_data_loader(loader)
+
+
+@pytest.fixture
+def in_job(make_job, request):
+    """Makes a `Script` that is the one worker of a new job with the given settings."""
+
+    def make(**settings):
+        script = Script(kvstore=make_job(**settings).stores[0], compression_params=None)
+        request.addfinalizer(script.accelerator.free_memory)
+        return script
+
+    return make
+
+
+@pytest.fixture
+def accelerator():
+    from accelerate import Accelerator
+
+    return Accelerator(cpu=True)
 
 
 @pytest.mark.parametrize("has_file", [True, False])
@@ -67,3 +107,214 @@ def test_a_single_process_has_the_passes_of_a_job(length, passes):
     assert [sum(script.step() is None for _ in loader) for _ in passes] == passes
     assert loader.is_done
     script.accelerator.free_memory()
+
+
+def test_the_loader_of_a_single_process_counts_and_sets_epochs():
+    script, sampler = Script(), torch.utils.data.DistributedSampler(range(10), 1, 0)
+    loader = script.local.share_data(torch.utils.data.DataLoader(range(10), 2, sampler=sampler), epochs=2)
+    loader.set_epoch(5)
+    script.train(loader)
+    assert (loader.epoch, sampler.epoch) == (1, 5)
+    script.accelerator.free_memory()
+
+
+@pytest.mark.parametrize("processes", [None, 1, 2], ids=["unprepared", "prepared", "sharded"])
+def test_the_batches_of_a_batch_sampler_stay_whole(in_job, processes):
+    script, batches = in_job(), [[9, 2, 4], [0], [1, 8], [7, 6, 5], [3]]
+    loader = torch.utils.data.DataLoader(range(10), batch_sampler=batches)
+    if processes:
+        script.accelerator.even_batches = False
+        loader = script.prepare(loader, processes)
+    shared = script.local.share_data(loader, epochs=2)
+    assert [script.train(shared) for _ in range(3)] == [batches, batches, []]
+    assert (len(shared), shared.epoch, copy.copy(shared).total_steps) == (5, 2, 10)
+
+
+def test_an_unprepared_loader_keeps_a_fixed_order_and_needs_no_device_placement(in_job):
+    script, data = in_job(), torch.utils.data
+    script.accelerator.device_placement = False
+    loader = data.DataLoader(range(5), batch_sampler=data.BatchSampler(data.SequentialSampler(range(5)), 2, False))
+    with mock.patch("accelerate.utils.send_to_device", side_effect=AssertionError):
+        assert script.train(script.local.share_data(loader, epochs=1)) == [[0, 1], [2, 3], [4]]
+
+
+def test_machines_of_one_and_two_processes_draw_the_same_weighted_batches(in_job):
+    def batches(processes):
+        script, sampler = in_job(), torch.utils.data.WeightedRandomSampler([0, 1] * 50, 12)
+        loader = script.prepare(torch.utils.data.DataLoader(range(100), 3, sampler=sampler), processes)
+        return script.train(script.local.share_data(loader, epochs=1))
+
+    alone = batches(1)
+    assert batches(2) == alone
+    assert (torch.tensor(alone) % 2).tolist() == [[1, 1, 1]] * 4
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_prepared_loader_without_automatic_batching_is_refused(in_job, processes):
+    script, sampler = in_job(), torch.utils.data.BatchSampler(range(16), 2, False)
+    if processes == 1:  # accelerate fails on that class here
+        sampler = list(sampler)
+    loader = script.prepare(torch.utils.data.DataLoader(torch.arange(16), None, sampler=sampler), processes)
+    with pytest.raises(ParameterError, match="give the loader a batch_size, or a batch_sampler"):
+        script.local.share_data(loader, epochs=1)
+
+
+def test_a_stream_that_prepare_has_sharded_is_refused(in_job, monkeypatch):
+    script = in_job()
+    script.accelerator.dataloader_config.dispatch_batches = False
+    monkeypatch.setattr(type(script.accelerator), "num_processes", 2)
+    loader = script.accelerator.prepare_data_loader(torch.utils.data.DataLoader(torch.utils.data.ChainDataset([])))
+    with pytest.raises(ConfigError, match="has sharded this stream over the processes of one machine"):
+        script.local.share_data(loader, steps=4)
+
+
+def reach_periodic_checkpoint(script):
+    """Afterwards the latest one is that of step 4."""
+    for _ in range(8):
+        script.step()
+        wait_for_snapshot(script.local.local.kvstore)
+
+
+def test_a_job_that_shares_data_prefers_its_periodic_checkpoint_to_load_state(in_job, tmp_path, caplog):
+    loader, script = torch.utils.data.DataLoader(range(20)), in_job(checkpoint_dir=str(tmp_path), checkpoint_every=2)
+    shared = script.local.share_data(loader, steps=20)
+    script.accelerator.save_state(tmp_path / "initial")
+    script.train(itertools.islice(shared, 12))
+    wait_for_snapshot(script.local.local.kvstore)
+
+    resumed = in_job(resume=resume_text(latest_whole(tmp_path)))
+    resumed.local.share_data(loader, steps=20)
+    resumed.accelerator.load_state(tmp_path / "initial")
+    assert resumed.local.steps == 8
+    assert f"the job continues at its step 8, so {tmp_path / 'initial'} is not used" in caplog.text
+
+
+def test_a_stateful_loader_resumes_from_a_periodic_checkpoint(in_job, tmp_path, monkeypatch):
+    def with_loader(**settings):
+        script = in_job(**settings)
+        script.accelerator.dataloader_config.use_stateful_dataloader = True
+        script.accelerator.prepare_data_loader(torch.utils.data.DataLoader(range(4)))
+        return script
+
+    loaded = []
+    stateful = SimpleNamespace(state_dict=lambda: {"position": 3}, load_state_dict=loaded.append)  # as torchdata's
+    monkeypatch.setattr("accelerate.accelerator.prepare_data_loader", lambda *arguments, **options: stateful)
+    reach_periodic_checkpoint(with_loader(checkpoint_dir=str(tmp_path), checkpoint_every=1))
+    with_loader(resume=resume_text(latest_whole(tmp_path)))
+    assert loaded == [{"position": 3}]
+
+
+def test_a_periodic_checkpoint_is_written_although_an_object_cannot_be_saved(in_job, tmp_path, caplog):
+    script = in_job(checkpoint_dir=str(tmp_path), checkpoint_every=1)
+    script.accelerator.register_for_checkpointing(SimpleNamespace(state_dict=lambda: 1 / 0, load_state_dict=None))
+    reach_periodic_checkpoint(script)
+    assert caplog.text.count("periodic checkpoints lack the framework's state: division by zero") == 1
+    assert in_job(resume=resume_text(latest_whole(tmp_path))).local.steps == 4
+
+
+def test_the_store_takes_periodic_checkpoints_after_local_steps_are_closed(in_job, tmp_path):
+    local = in_job(checkpoint_dir=str(tmp_path), checkpoint_every=1).local.local
+    store = local.kvstore
+    local.close()
+    assert not list(tmp_path.glob("*.safetensors"))
+    store.init("score", torch.zeros(1))
+    for _ in range(4):
+        store.pushpull("score", torch.ones(1))
+        wait_for_snapshot(store)
+    assert latest_whole(tmp_path)
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_a_script_that_exits_without_finish_is_warned(in_job, finishes, caplog):
+    with mock.patch.object(atexit, "register", wraps=atexit.register) as register:
+        script = in_job()
+    script.step()
+    if finishes:
+        script.local.finish()
+    (at_exit,) = register.call_args.args
+    at_exit()
+    assert ("the replicas' models may differ: call finish()" in caplog.text) != finishes
+
+
+def test_processes_without_a_group_are_told_that_they_get_the_same_batches(accelerator, monkeypatch, caplog):
+    from kvstore.bindings.accelerate.checks import check_local_steps
+
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    check_local_steps(accelerator, torch.nn.Linear(1, 1), None)
+    assert "the processes have no process group, so all get the same batches" in caplog.text
+
+
+def test_swapped_arguments_are_refused(accelerator):
+    from kvstore.bindings.accelerate import compress_gradients
+
+    with pytest.raises(ParameterError, match="accelerator: got Linear"):
+        compress_gradients(torch.nn.Linear(1, 1), accelerator)
+    with pytest.raises(ParameterError, match="model: got str"):
+        compress_gradients(accelerator, "auto")
+
+
+def test_other_kinds_of_parallelism_are_refused(accelerator, monkeypatch):
+    from accelerate import ParallelismConfig
+    from torch.distributed.fsdp import FSDPModule
+
+    from kvstore.bindings.accelerate import compress_gradients
+
+    class Engine(torch.nn.Module):
+        __module__ = "deepspeed.runtime.engine"
+
+    class Sharded(FSDPModule, torch.nn.Linear):
+        pass
+
+    model, sharded = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    sharded.__class__ = Sharded  # as `fully_shard` does
+    wrong = {
+        "does not work with DataParallel": torch.nn.DataParallel(torch.nn.Identity()),
+        "combined with DeepSpeed": Engine(),
+        "sharded without accelerate's FSDP plugin": sharded,
+    }
+    for text, wrapped in wrong.items():
+        with pytest.raises(NotSupportedError, match=text):
+            compress_gradients(accelerator, wrapped)
+    monkeypatch.setattr(type(accelerator), "parallelism_config", ParallelismConfig(tp_size=2))
+    with pytest.raises(NotSupportedError, match="tensor, context or sequence parallelism"):
+        compress_gradients(accelerator, model)
+
+
+@pytest.fixture
+def compressed(accelerator, monkeypatch):
+    """A model under `compress_gradients` on a machine of one process. Nothing is exchanged."""
+    from kvstore.bindings.accelerate import compress_gradients
+    from kvstore.bindings.frameworks.compressor import Compressor
+
+    monkeypatch.setattr(Compressor, "start", lambda self, training: True)
+    monkeypatch.setattr(Compressor, "before_forward", lambda self: None)
+    monkeypatch.setattr(Compressor, "needs_after_backward", True)
+    model = accelerator.prepare(torch.nn.Identity())
+    compress_gradients(accelerator, model)
+    return model
+
+
+def test_a_compressed_model_takes_no_local_steps(accelerator, compressed):
+    from kvstore.bindings.accelerate import use_local_steps
+
+    optimizer = accelerator.prepare(torch.optim.SGD([torch.ones(1)]))
+    with pytest.raises(ConfigError, match="remove compress_gradients for this model"):
+        use_local_steps(accelerator, compressed, optimizer)
+
+
+def test_a_compressed_model_without_ddp_has_to_return_tensors(compressed):
+    with pytest.raises(NotSupportedError, match="Identity has returned a float"):
+        compressed(1.0)
+
+
+def test_a_one_cycle_schedule_that_steps_for_all_machines_stops_at_its_end(accelerator):
+    from kvstore.bindings.accelerate.internals import step_for_all_processes
+    from kvstore.bindings.frameworks.patches import Patches
+
+    sgd = torch.optim.SGD([torch.ones(1)])
+    optimizer, schedule = accelerator.prepare(sgd, torch.optim.lr_scheduler.OneCycleLR(sgd, 1.0, total_steps=10))
+    step_for_all_processes(Patches(), accelerator, 4, schedule)
+    for position in (4, 8, 10):
+        optimizer.step()
+        schedule.step()
+        assert schedule.scheduler.last_epoch == position
