@@ -32,7 +32,7 @@ def choose_mesh(accelerator: Any, replica_size: int | None = None) -> None:
             log.warning("FSDP2 keeps %d replicas, each sharded over %d processes instead of all", *shape)
 
 
-def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None = None) -> None:
+def check_mesh(accelerator: Any, model: nn.Module, replica_size: int | None) -> None:
     """Raise ConfigError unless FSDP2 has replicated the model. Warn if a replica spans machines. All ranks call it."""
     meshes = {group.mesh for group in parameter_groups(model)}
     if not meshes or accelerator.num_processes == 1 or worker_name():

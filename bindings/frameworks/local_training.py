@@ -93,7 +93,6 @@ class LocalTraining(LifeCycle):
         self.replica_size: int | None = settings.get("replica_size")
         self.loader: SharedLoader | None = None
         self.unfinished = False
-        self._framework_state: FrameworkState | None = None
         self._follows_round = False
         self._open: list[LocalSteps] = []
         """Holds `local` until another run closes it."""
@@ -120,7 +119,7 @@ class LocalTraining(LifeCycle):
 
     def start(self, training: Training, **defaults: Any) -> bool:
         """`defaults`: settings that depend on the run. Raises as `LocalSteps`."""
-        self.loader = self._framework_state = None
+        self.loader = None
         self._follows_round = False
         if not self.has_store:
             warn_of_single_process(training.remedy)
@@ -231,8 +230,7 @@ class LocalTraining(LifeCycle):
     def begin_step(self) -> None:
         """The framework is done with the last step. Further calls within one step do nothing."""
         follows_round, self._follows_round = self._follows_round, False
-        if self._framework_state is not None:
-            self._framework_state.begin_step(follows_round)
+        self._framework_state.begin_step(follows_round)
 
     def step(self) -> None:
         self.unfinished = True
@@ -260,7 +258,7 @@ class LocalTraining(LifeCycle):
 
     def restore(self, directory: Path | None, steps: int, strict: bool) -> None:
         """A replica that is a process group of its own may lack its files. All then continue from the first one's."""
-        self._forget_framework_state()
+        self._framework_state.forget()
         if directory is None:
             with tempfile.TemporaryDirectory(prefix="no-checkpoint.") as empty:
                 self.restore(Path(empty), steps, strict)
@@ -296,7 +294,7 @@ class LocalTraining(LifeCycle):
 
     def restore_dict(self, state: Mapping[str, Any] | None, steps: int = 0) -> None:
         """As `restore`: a replica that is a process group of its own may have no state, or that of another step."""
-        self._forget_framework_state()
+        self._framework_state.forget()
         has_state, strict = state is not None, self.local.group_spans_replicas
         if not self.local.group_spans_replicas:
             state = state or {"version": VERSION, "files": {}}
@@ -308,10 +306,6 @@ class LocalTraining(LifeCycle):
             self.unfinished = True
         else:
             self._restart("the checkpoint", steps)
-
-    def _forget_framework_state(self) -> None:
-        if self._framework_state is not None:
-            self._framework_state.forget()
 
     def _restart(self, source: str, steps: int) -> None:
         log.warning(
