@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -109,7 +110,7 @@ def test_two_workers_train_as_one_does(jax: Any, make_job: Any) -> None:
         np.testing.assert_allclose(first[name], alone[name], rtol=1e-4, atol=1e-5)
 
 
-def test_refusals(jax: Any, make_job: Any) -> None:
+def test_refusals(jax: Any, make_job: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from kvstore.bindings.jax import average, average_gradients
 
     (kv,) = make_job().stores
@@ -118,6 +119,11 @@ def test_refusals(jax: Any, make_job: Any) -> None:
     (asynchronous,) = make_job(store="dist_async").stores
     with pytest.raises(ConfigError, match="'dist_async' store has no synchronous rounds"):
         average(asynchronous, np.ones(3))
+    with pytest.raises(ConfigError, match="rank 1 is a replacement worker"):
+        average(SimpleNamespace(type="dist_sync", rank=1, replaces=True), np.ones(3))
+    monkeypatch.setitem(sys.modules, "optax", None)
+    with pytest.raises(ImportError, match="average_gradients needs optax"):
+        average_gradients(kv)
 
 
 @pytest.mark.parametrize("installed", [None, "0.4.13"])

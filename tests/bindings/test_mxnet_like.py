@@ -94,7 +94,7 @@ def test_an_element_is_an_array_of_shape_1_as_in_mxnet() -> None:
     assert (element.asscalar(), a[1, 0].asscalar(), float(element), f"{element:.1f}") == (2, 3, 2.0, "2.0")
     element[:] = 9
     assert a.asnumpy().tolist() == [[1, 9], [3, 4]]
-    assert str(a) == str(a.asnumpy())
+    assert (str(a), repr(a), int(element)) == (str(a.asnumpy()), repr(a.asnumpy()), 9)
     assert [element.asscalar() for element in a[1]] == [3, 4]
     with pytest.raises(ValueError, match=r"2 elements, shape \(2,\)"):
         a[0].asscalar()
@@ -156,3 +156,24 @@ def test_row_ids_that_may_be_rounded_and_unsuitable_outs_are_refused():
     with pytest.raises(NotSupportedError, match="'csr'"):
         out.tostype("csr")
     assert not out.indices.size
+
+
+def test_copies_share_no_memory_with_their_source():
+    dense, target = mx.nd.array([[0], [2], [0]]), mx.nd.ones((3, 1))
+    sparse = dense.tostype("row_sparse")
+    assert dense.copyto(target) is target and dense.as_in_context(mx.cpu(1)) is dense
+    copies = [target, dense.tostype("default"), sparse.tostype("row_sparse"), mx.nd.sparse.row_sparse_array(sparse)]
+    dense[:] = sparse.data[:] = 7
+    sparse.indices[:] = 0
+    assert sparse.asnumpy().tolist() == [[7], [0], [0]]
+    assert [copy.asnumpy().tolist() for copy in copies] == [[[0], [2], [0]]] * 4
+
+
+def test_broadcast_and_a_pull_of_several_keys_fill_dense_outs():
+    kv, outs = mx.kv.create(), [mx.nd.zeros((1,)), mx.nd.zeros((1,))]
+    kv.broadcast(["a", "b"], [mx.nd.array([1]), mx.nd.array([2])], outs)
+    assert list(map(int, outs)) == [1, 2]
+    kv.pull(["b", "a"], outs, ignore_sparse=False)
+    assert list(map(int, outs)) == [2, 1]
+    with pytest.raises(ArrayError, match="2 keys need a list of 2 entries as out"):
+        kv.pull(["a", "b"], outs[0], ignore_sparse=False)

@@ -9,11 +9,13 @@ import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 
 import kvstore
+from kvstore.errors import JoinError
 from kvstore.launchers import guard
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # Ray uses what it calls deprecated
@@ -117,3 +119,15 @@ def test_a_trainer_and_a_killed_worker(cluster: Any, tmp_path: Path) -> None:
     ).fit()  # fmt: skip
     check(tmp_path, [cluster.head_node.node_id, node.node_id])
     cluster.remove_node(node)
+
+
+def test_an_actor_that_does_not_start_is_reported(monkeypatch):
+    for name, value in VARIABLES.items():  # Ray reads some when it is imported
+        monkeypatch.setenv(name, value)
+    from kvstore.bindings import ray as binding
+
+    monkeypatch.setattr(binding, "ray", mock.Mock(get=mock.Mock(side_effect=binding.GetTimeoutError)))
+    monkeypatch.setattr(binding, "NodeAffinitySchedulingStrategy", mock.Mock())
+    monkeypatch.setenv("KVSTORE_JOIN_TIMEOUT", "900")
+    with pytest.raises(JoinError, match="did not start the scheduler's actor within 900 s"):
+        binding.Job(workers=2).enter(1)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 
+import kvstore
 from kvstore.bindings import flat
-from kvstore.bindings.c_api.calls import CALLS
+from kvstore.bindings.c_api.calls import CALLS, _free_stores
 from kvstore.bindings.c_api.ndarray import array_of, ffi, handle_of
 
 alive: list[Any] = []
@@ -103,3 +106,14 @@ def test_a_failure_leaves_results_alone_and_has_a_text(store: Any) -> None:
     assert CALLS["MXKVStoreGetNumDeadNode"](store, 0, number, 60) == -1
     assert number[0] == 7
     assert b"'node_id' is 0" in ffi.string(CALLS["MXGetLastError"]())
+    name = ffi.new("char **")
+    assert CALLS["MXKVStoreGetType"](ffi.cast("void *", 10**9), name) == -1
+    assert name[0] == ffi.NULL
+
+
+def test_a_store_that_fails_to_close_at_exit_is_reported(monkeypatch, capsys):
+    monkeypatch.setattr(flat, "_stores", {})
+    flat.create("local")
+    with mock.patch.object(type(kvstore.create("local")), "close", side_effect=OSError("the disk is full")):
+        _free_stores()
+    assert re.fullmatch("kvstore: .*the disk is full\n", capsys.readouterr().err)

@@ -10,23 +10,56 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.frameworks.compressor import Compressor  # noqa: E402
 from kvstore.bindings.frameworks.framework_state import read  # noqa: E402
+from kvstore.bindings.frameworks.hook_files import read_hook_file  # noqa: E402
 from kvstore.bindings.frameworks.replica_state import ReplicaState  # noqa: E402
 from kvstore.bindings.torch.checkpoint.random_state import set_global_state  # noqa: E402
-from kvstore.bindings.torch.checkpoint.serialize import load_states  # noqa: E402
+from kvstore.bindings.torch.checkpoint.serialize import load_states, save_states, serialize  # noqa: E402
+from kvstore.bindings.torch.ddp.job import RankInJob  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
 STORED = Path(__file__).with_name("stored")
 
 
-def test_a_hook_file_of_version_1_loads(monkeypatch):
+@pytest.fixture
+def compressor(monkeypatch):
+    """That of rank 0 of 2."""
     monkeypatch.setattr(torch.distributed, "get_rank", lambda: 0)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
-    compressor = Compressor({"type": "topk", "ratio": 0.5})
+    return Compressor({"type": "topk", "ratio": 0.5})
+
+
+def test_a_hook_file_of_version_1_loads(compressor):
     compressor.restore(STORED, 0, strict=True)
     (state,) = compressor.save_dict(collective=False)
     assert state["parameters"]["weight"]["round"] == 3
     assert state["memory"]["weight/0"]["residual"].tolist() == [1, 0, 2, 0]
+
+
+def test_a_hook_file_that_cannot_be_read_or_written_is_named(compressor, tmp_path):
+    file = tmp_path / "codec_hook.0.0.safetensors"
+    with pytest.raises(CheckpointError, match=f"{file.name} cannot be read: .*No such file"):
+        read_hook_file(file)
+    save_states({"version": 1, "hook": {}}, file)
+    with pytest.raises(CheckpointError, match=f"{file.name} cannot be read: it does not contain the state of a hook"):
+        compressor.restore(tmp_path, 0, strict=True)
+    with pytest.raises(CheckpointError, match=f"{file.name} cannot be written"):
+        compressor.save(file / "folder")
+
+
+def test_a_checkpoint_from_before_compression_was_added_loads(compressor, caplog):
+    compressor.restore_dict(None)
+    assert not compressor.has_error_feedback() and not caplog.messages
+
+
+def test_the_checkpoint_of_another_machine_loads_without_its_error_feedback(compressor, monkeypatch, caplog):
+    state, _ = read_hook_file(STORED / "codec_hook.0.0.safetensors")
+    monkeypatch.setattr(compressor, "_spans_groups", True)
+    monkeypatch.setattr("kvstore.bindings.frameworks.compressor.rank_in_job", lambda: RankInJob(1, 2))
+    compressor.restore_dict([state])
+    (restored,) = compressor.save_dict(collective=False)
+    assert (restored["parameters"]["weight"]["round"], restored["memory"]) == (3, {})
+    assert "the checkpoint lacks the state of rank 1 of 2" in caplog.text
 
 
 def test_a_replica_state_of_version_2_loads():
@@ -49,3 +82,8 @@ def test_a_framework_state_of_version_1_loads():
     assert parts == {"scaler": {"scale": 8.0}} and read(data, position=1) == (parts, None)
     set_global_state(generators)
     assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))
+
+
+def test_a_later_framework_state_is_refused():
+    with pytest.raises(CheckpointError, match=r"has version 2.*upgrade gradkv"):
+        read(serialize({"version": 2}), position=0)

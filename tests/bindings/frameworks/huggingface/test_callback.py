@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ParameterError, PeerLostError
+from kvstore.errors import ConfigError, ParameterError, PeerLostError
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -173,6 +175,7 @@ class Net(torch.nn.Linear):
 def trainer_of(kind, folder, **options):
     from transformers import TrainingArguments
 
+    gc.freeze()  # each run collects, which is slow among the objects of a freshly imported transformers
     arguments = TrainingArguments(folder, use_cpu=True, disable_tqdm=True, save_strategy="no", **options)
     return kind(Net(4, 4), arguments, train_dataset=[{"x": torch.ones(4)}] * 64)
 
@@ -211,3 +214,113 @@ def test_a_preempted_machine_completes_its_just_in_time_checkpoint(callback, mak
     returned = trainer_of(Trainer, tmp_path, max_steps=8)
     callback(4, kvstore=make_job().stores[0], compression_params=None).attach(returned)
     assert returned.train(resume_from_checkpoint=True).global_step == 8
+
+
+@pytest.fixture
+def sharing(callback, make_job, tmp_path):
+    """Makes a Trainer and its callback, which share data in a new job with the settings `job`."""
+    from transformers import Trainer
+
+    def make(job=None, **options):
+        trainer = trainer_of(Trainer, tmp_path / "out", **options)
+        local = callback(2, kvstore=make_job(**job or {}).stores[0], compression_params=None, share_data=True)
+        local.attach(trainer)
+        return trainer, local
+
+    return make
+
+
+def test_the_callback_shows_the_progress_of_its_last_run(sharing):
+    trainer, local = sharing(max_steps=2)
+    assert local.local is None and local.loader is None
+    trainer.train()
+    assert (local.local.steps, local.loader.epoch) == (2, 0.25)
+
+
+def test_data_seed_takes_precedence_in_the_order_of_shared_data(sharing):
+    def first_batch(**seeds):
+        trainer, _ = sharing(max_steps=1, **seeds)
+        trainer.train_dataset = [{"x": torch.ones(4) * number} for number in range(64)]
+        with mock.patch.object(trainer, "compute_loss", wraps=trainer.compute_loss) as compute_loss:
+            trainer.train()
+        return compute_loss.call_args.args[1]["x"].tolist()
+
+    assert first_batch(seed=1) != first_batch(seed=1, data_seed=2) == first_batch(seed=2)
+
+
+def test_a_layer_wise_optimizer_cannot_follow_shared_epochs(sharing):
+    trainer, _ = sharing(optim="galore_adamw_layerwise")
+    with pytest.raises(ConfigError, match="layer-wise optimizer cannot follow num_train_epochs: set max_steps"):
+        trainer.train()
+
+
+def test_a_periodic_checkpoint_of_shared_data_has_the_buffers(sharing, tmp_path):
+    def count(model, inputs):
+        model.batches += 1
+
+    def train(initial_count, **job):
+        trainer, local = sharing(job, max_steps=7)
+        trainer.model.register_buffer("batches", torch.tensor(initial_count))
+        trainer.model.register_forward_pre_hook(count)
+        trainer.train()
+        wait_for_snapshot(local.local.kvstore)
+        return trainer.model.batches.item()
+
+    assert train(100, checkpoint_dir=str(tmp_path), checkpoint_every=2) == 107
+    assert train(0, resume=resume_text(latest_whole(tmp_path))) == 107
+
+
+def test_a_restored_state_has_plain_logs_and_no_best_model_that_is_gone(tmp_path, caplog):
+    from transformers import Trainer
+
+    from kvstore.bindings.huggingface.state import load_state, save_state
+
+    saved, resumed = trainer_of(Trainer, tmp_path), trainer_of(Trainer, tmp_path)
+    saved.state.log_history = [{"norm": torch.tensor(2.0), "file": tmp_path}]
+    saved.state.best_model_checkpoint, saved.state.best_metric = str(tmp_path / "checkpoint-2"), 0.5
+    load_state(resumed, save_state(saved))
+    assert resumed.state.log_history == [{"norm": 2.0, "file": str(tmp_path)}]
+    assert (resumed.state.best_model_checkpoint, resumed.state.best_metric) == (None, None)
+    assert "checkpoint-2, is not on this machine" in caplog.text
+
+
+@pytest.fixture
+def counting_tokens(callback, make_job, tmp_path, monkeypatch):
+    """A Trainer that defers its collectives, as one that spans several replicas does. An epoch ends between rounds."""
+    from transformers import Trainer
+
+    always = property(lambda local: True, lambda local, value: None)
+    monkeypatch.setattr("kvstore.bindings.torch.LocalSteps.group_spans_replicas", always, raising=False)
+    options = {"num_train_epochs": 2, "logging_strategy": "epoch", "include_num_input_tokens_seen": "all"}
+    trainer = trainer_of(Trainer, tmp_path, **options)
+    trainer.model.main_input_name = "x"
+    callback(5, kvstore=make_job().stores[0], compression_params=None).attach(trainer)
+    return trainer
+
+
+def test_the_log_of_an_epoch_counts_the_tokens_since_the_last_round(counting_tokens):
+    counting_tokens.train()
+    assert counting_tokens.state.log_history[0]["num_input_tokens_seen"] == 64 * 4
+
+
+def test_a_token_count_that_cannot_be_deferred_gets_a_warning(counting_tokens, monkeypatch, caplog):
+    monkeypatch.setattr("kvstore.bindings.huggingface.internals.TrainerRun.divert_token_count", lambda *_: False)
+    counting_tokens.train()
+    assert "include_num_input_tokens_seen makes all machines wait for each other in every step" in caplog.text
+
+
+def test_collectives_within_a_replica_take_objects_and_scalars_as_accelerate_does():
+    from accelerate import Accelerator
+
+    from kvstore.bindings.huggingface.within_replica import WithinReplica
+
+    for collectives in (Accelerator(cpu=True), WithinReplica(SimpleNamespace(size=1))):
+        assert collectives.gather_for_metrics(["text"]) == ["text"]
+        assert collectives.pad_across_processes(torch.tensor(3)).tolist() == 3
+
+
+def test_compression_without_a_trainer_is_refused():
+    from kvstore.bindings.huggingface import CompressionCallback
+
+    with pytest.raises(ConfigError, match="needs a Trainer: in a loop of your own, use codec_hook"):
+        CompressionCallback().on_train_begin(ALONE, SimpleNamespace(), None)
