@@ -170,8 +170,7 @@ def _batches(tensors: Mapping[str, Tensor]) -> Iterator[list[str]]:
             batch, size = [], 0
         batch.append(name)
         size += nbytes
-    if batch:
-        yield batch
+    yield batch
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

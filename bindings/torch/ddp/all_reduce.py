@@ -123,8 +123,6 @@ def _exchange(pieces: Pieces, coder: Coder, channel: BaseChannel | None) -> Step
 def _write(rails: Sequence[Received], coder: Coder) -> None:
     """Decode the rails of a segment in one call: on a device, a call's launches do not depend on its size."""
     rails = [rail for rail in rails if rail.pieces]
-    if not rails:
-        return
     if rails[0].pieces[0].owner == EVERY_RANK:
         coder.write_mean(rails)
     else:

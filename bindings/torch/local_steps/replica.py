@@ -49,8 +49,6 @@ class Replica(Group):
     ) -> dict[int, NDArray]:
         """Links within a replica are fast, so each sender simply broadcasts."""
         received: dict[int, NDArray] = {}
-        if not receivers:
-            return received
         for sender, size in sizes.items():
             buffer = np.empty(size, np.uint8)
             if data is not None and sender == self.rank:
