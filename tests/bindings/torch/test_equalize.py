@@ -1,13 +1,17 @@
 """`equalize` among the workers of a store."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from kvstore.distributed.group import StoreGroup
 from kvstore.errors import MismatchError, PeerLostError
+from kvstore.group.group import Gathered
 from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+from kvstore.bindings.torch import broadcast_optimizer_state  # noqa: E402
 from kvstore.bindings.torch.communication import differing_tensors as module  # noqa: E402
 from kvstore.bindings.torch.communication.differing_tensors import equalize  # noqa: E402
 
@@ -81,3 +85,22 @@ def test_a_late_rank_gets_what_is_always_sent_and_warns_of_the_rest(make_job, ca
     assert equalize(late.group_at_round(), tensors, "a model", always={"grown"}) == (["grown"], False)
     assert tensors["grown"].tolist() == [True] * 3
     assert "rank 1 joined too late for a model, so its 'complex' differs" in caplog.text
+
+
+def test_a_late_rank_keeps_its_values_if_the_job_has_no_record_of_the_call():
+    group, tensors = Mock(all_gather=lambda *_: Gathered()), tensors_of(1)
+    assert equalize(group, tensors, "a model") == ([], False)
+    assert values(tensors) == values(tensors_of(1))
+
+
+def test_a_transfer_is_not_repeated_after_a_server_was_lost(make_job, monkeypatch):
+    monkeypatch.setattr(StoreGroup, "transfer", Mock(side_effect=[PeerLostError("lost", role="server", rank=0)] * 2))
+    errors = make_job(2).errors(lambda store: equalize(store.group, tensors_of(store.rank), "a model"))
+    assert [error.role for error in errors] == ["server"] * 2
+
+
+def test_an_optimizer_keeps_its_state_if_rank_0_is_gone(make_job, caplog):
+    lost, survivor = after_a_round(make_job(2, min_workers=1)).stores
+    lost._leave(failed=True)
+    broadcast_optimizer_state(torch.optim.SGD([torch.zeros(1)]), kvstore=survivor)
+    assert "rank 1 keeps its own optimizer state" in caplog.text

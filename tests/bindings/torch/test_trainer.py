@@ -321,3 +321,43 @@ def test_auto_takes_two_bits_with_any_optimizer(make_job: Any, kind: str) -> Non
     assert store.stats()["total"]["sent_bytes"] == 128**2 // 4 + 4 * 4 + 260, (
         "codes, scales of blocks, of rows and columns"
     )
+
+
+def test_compression_can_be_set_and_removed_between_steps():
+    weight = torch.nn.Parameter(torch.zeros(100))
+    trainer = Trainer([weight], torch.optim.SGD)
+    for params, sent in ({"type": "2bit", "threshold": 0.5}, 0.5), (None, 0.75 + 0.25):  # with the residual
+        trainer.set_gradient_compression(params)
+        weight.grad = torch.full((100,), 0.75)
+        trainer.allreduce_grads()
+        assert weight.grad.unique().tolist() == [sent]
+
+
+def test_a_parameter_that_only_the_optimizer_has_is_refused():
+    trainer = Trainer(torch.nn.Linear(1, 1), torch.optim.SGD)
+    trainer.optimizer.add_param_group({"params": (added := torch.nn.Parameter(torch.zeros(3)))})
+    added.sum().backward()
+    with pytest.raises(ConfigError, match=r"new parameter of shape \(3,\) that is not in the Trainer's"):
+        trainer.step()
+
+
+def test_a_parameter_that_is_replaced_keeps_its_momentum():
+    net = torch.nn.ParameterList([torch.zeros(1)])
+    trainer = Trainer(net, torch.optim.SGD, {"lr": 1.0, "momentum": 0.5})
+    for _ in range(2):
+        net[0] = torch.nn.Parameter(net[0].detach().clone())
+        net[0].backward()
+        trainer.step()
+    assert net[0].item() == -1 - 1.5
+
+
+def test_training_continues_from_a_checkpoint_without_an_optimizer(tmp_path):
+    plain, weight = kvstore.create("device"), torch.nn.Parameter(torch.zeros(1))
+    plain.init("weight", torch.full((1,), 5.0))
+    plain.save(tmp_path / "saved")
+    trainer = Trainer({"weight": weight}, "sgd", {"learning_rate": 1.0})
+    trainer.kvstore.load(tmp_path / "saved")
+    assert weight.item() == 5
+    weight.backward()
+    trainer.step()
+    assert weight.item() == 4

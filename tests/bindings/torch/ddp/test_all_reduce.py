@@ -8,6 +8,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -26,8 +27,9 @@ from tests.cases.garbage import flat_memory
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch.ddp.buckets import Names  # noqa: E402
-from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
+from kvstore.bindings.torch.ddp.channel import Channel, finish  # noqa: E402
 from kvstore.bindings.torch.ddp.reducer import Reducer, parse_policy  # noqa: E402
+from kvstore.bindings.torch.sparse.all_gather import mean_of_rows  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -408,3 +410,34 @@ def test_the_state_of_another_model_is_refused():
     ranks.reducers[0].load_state_dict(ranks.reducers[0].state_dict())
     with pytest.raises(CheckpointError, match=r"parameter 'w' has shape \(9, 8\), but \(8, 9\)"):
         ranks.mean(drawn(1, {"w": (9, 8)}))
+
+
+def test_a_message_without_the_expected_pieces_is_refused():
+    ranks = Ranks(2, {"type": "eden"})
+    ranks.mean(drawn(2))
+    empty_list = torch.tensor([1, 0, 0, 0, 0x90])  # the length of the header, and the header in MessagePack
+    ranks.channels[1].backend.damage = lambda sent: sent[:5].copy_(empty_list)
+    assert "the message of rank 1 does not hold the" in str(ranks.errors(drawn(2))[0])
+
+
+def average_rows(channel):
+    return finish(mean_of_rows("table", torch.eye(3).to_sparse(1), channel))
+
+
+@pytest.mark.parametrize(
+    ("call", "place", "kind", "text"),
+    [
+        (lambda channel: channel.all_gather(0, "a number"), 0, PayloadError, "announces 1073741824 bytes"),
+        (lambda channel: finish(channel.exchange(0, [torch.ones(1).byte()] * 2, None, 8)), 0, PayloadError, "is 8"),
+        (average_rows, 0, PayloadError, "announces 1073741824 rows of 'table', which has 3"),
+        (average_rows, 1, MismatchError, "different sparse parameters in place of 'table'"),
+    ],
+)
+def test_a_wrong_number_in_a_header_is_refused(call, place, kind, text):
+    def echo(received, sent, *_):
+        received.copy_(sent).view(torch.int32)[place] = 2**30
+        return Mock()
+
+    with pytest.raises(kind, match=text) as raised:
+        call(Channel(Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=echo)))
+    assert raised.value.rank == 1

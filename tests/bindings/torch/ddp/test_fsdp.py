@@ -10,7 +10,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import average_shards  # noqa: E402
-from kvstore.errors import ParameterError  # noqa: E402
+from kvstore.errors import NotSupportedError, ParameterError  # noqa: E402
 from tests.launched import run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -197,3 +197,24 @@ def test_machines_train_as_one_process_does(tmp_path: Path, preloaded: list[str]
 def test_a_model_that_is_not_sharded_is_refused() -> None:
     with pytest.raises(ParameterError, match="got Linear, expected a module that"):
         average_shards(torch.nn.Linear(2, 2), None)
+
+
+def test_a_model_that_is_only_replicated_is_refused(process_group):
+    module = pytest.importorskip("torch.distributed._composable.replicate_with_fsdp")
+    process_group(1)
+    mesh = torch.distributed.init_device_mesh("cpu", (1,), mesh_dim_names=("replicate",))
+    with pytest.raises(ParameterError, match="a module that is only replicated"):
+        average_shards(module.replicate(torch.nn.Linear(2, 2), mesh=mesh))
+
+
+def test_passes_that_train_different_parameters_cannot_be_accumulated(process_group):
+    from torch.distributed.fsdp import fully_shard
+
+    process_group(1)
+    net = fully_shard(torch.nn.Linear(2, 2), mesh=torch.distributed.init_device_mesh("cpu", (1,)))
+    average_shards(net)
+    net.set_requires_all_reduce(False)
+    net(torch.ones(1, 2)).sum().backward()
+    net.forward = lambda inputs: inputs + net.bias
+    with pytest.raises(NotSupportedError, match="other parameters than in the last backward pass"):
+        net(torch.ones(1, 2)).sum().backward()

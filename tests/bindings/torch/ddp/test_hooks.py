@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 from typing import TYPE_CHECKING, Any
+from unittest.mock import Mock
 
 import pytest
 
 import kvstore
-from kvstore.errors import ParameterError
+from kvstore.errors import NotSupportedError, ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
@@ -149,3 +150,14 @@ def test_codecs_whose_sums_servers_keep_are_refused() -> None:
         codec_hook({"type": "ef21"})
     with pytest.raises(ParameterError, match="compression_params: got None, expected a codec"):
         codec_hook(None)  # type: ignore[arg-type]
+
+
+def test_exempt_parameters_need_a_codec():
+    with pytest.raises(ParameterError, match="since `exempt` is given"):
+        comm_hook("device", None, model=torch.nn.Linear(1, 1), exempt="bias")
+
+
+def test_a_bucket_with_padding_is_refused():
+    bucket = Mock(buffer=lambda: torch.zeros(4), parameters=lambda: [torch.zeros(3)])
+    with pytest.raises(NotSupportedError, match="the bucket size of 4 does not match"):
+        codec_hook()(None, bucket)

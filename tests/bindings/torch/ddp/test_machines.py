@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import combinations
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from kvstore.errors import MismatchError, NonFiniteError, PeerLostError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
+from kvstore.bindings.torch.ddp import connect as connecting  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import Channel  # noqa: E402
 from kvstore.bindings.torch.ddp.layout import Layout  # noqa: E402
 from kvstore.bindings.torch.ddp.machine import Machine  # noqa: E402
@@ -238,3 +240,30 @@ def test_another_layout_keeps_the_momentum():
     flat, tensors = Ranks(4, setting), [{"w": torch.full((500,), float(rank))} for rank in range(4)]
     flat.mean(tensors)
     assert loaded(Machines("aabb", setting), states(flat)).mean(tensors)["w"].unique().tolist() == [1.5 * 1.5]
+
+
+def test_all_gathers_fail_if_a_rank_is_lost_or_the_machine_closes():
+    channel = Channel(Mock(rank=lambda: 0, size=lambda: 2, alltoall_base=Mock(side_effect=RuntimeError("reset"))))
+    machine = Machine(Layout.of(group_by_machine("aabb")), channel, channel, None)
+    with pytest.raises(PeerLostError, match="PyTorch reported: reset"):
+        machine.all_gather(0, []).result(60)
+    early = machine.all_gather(2, [])
+    machine.close()
+    with pytest.raises(PeerLostError, match="has closed its connections"):
+        early.result(0)
+
+
+@pytest.mark.parametrize(("names", "host"), [("aa", "127.0.0.1"), ("ab", "outward")])
+def test_the_master_listens_on_loopback_only_without_other_machines(process_group, monkeypatch, names, host):
+    monkeypatch.setattr(connecting, "find_machines", lambda *_: group_by_machine(names))
+    monkeypatch.setattr(connecting, "chosen_interface", lambda: "")
+    monkeypatch.setattr(connecting, "own_host", lambda _: "127.0.0.1")
+    monkeypatch.setattr(connecting, "outward_host", lambda _: "outward")
+    assert connecting._Connector(process_group(2), torch.device("cpu"))._host() == host
+
+
+def test_a_process_that_exits_aborts_nccl_only_after_its_last_sums(monkeypatch):
+    gpu = Mock(**{"query.side_effect": [False, True]})
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: Mock(record_event=lambda: gpu))
+    connecting._abort_at_exit(Mock(close=gpu.abort), failed=False)
+    assert [name for name, *_ in gpu.mock_calls] == ["query", "query", "abort"]

@@ -1,17 +1,26 @@
 """`codec_hook` under `gradkv launch` and `join`, where each machine is one worker. one_port_job.py has the checks."""
 
+import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from kvstore.errors import ConfigError, PayloadError
+from kvstore.errors import ConfigError, NonFiniteError, NotSupportedError, PayloadError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch import rank_in_job  # noqa: E402
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset  # noqa: E402
+
+from kvstore.bindings.torch import codec_hook, rank_in_job  # noqa: E402
+from kvstore.bindings.torch.ddp import job as jobs  # noqa: E402
 from kvstore.bindings.torch.ddp import store_channel  # noqa: E402
 from kvstore.bindings.torch.ddp.channel import finish  # noqa: E402
+from kvstore.bindings.torch.ddp.connect import lone_channel  # noqa: E402
+from kvstore.bindings.torch.ddp.hook import _job_around  # noqa: E402
+from kvstore.bindings.torch.ddp.job_average import check_ddp  # noqa: E402
+from kvstore.bindings.torch.ddp.job_data import shard_loader  # noqa: E402
 from kvstore.bindings.torch.ddp.layout import Layout  # noqa: E402
 from kvstore.bindings.torch.ddp.state import Saved  # noqa: E402
 from kvstore.bindings.torch.ddp.store_channel import StoreChannel  # noqa: E402
@@ -89,3 +98,82 @@ def test_a_state_of_several_rails_is_cut_again_for_one():
     saved, layout = Saved.parse(state, "auto"), Layout.of(machines)
     assert len(saved.restore(0, layout)[0]["w"].cuts) == 2
     assert saved.restore(0, layout._replace(leaders_only=True))[0]["w"].cuts == []
+
+
+@pytest.fixture
+def on_two_machines(make_job, monkeypatch):
+    """Return what `work(job)` returns on two machines of one process each, which are threads."""
+    here = threading.local()
+    monkeypatch.setattr(jobs, "open_store", lambda _: here.store)
+
+    def run(work, **settings):
+        def machine(store):
+            here.store = store
+            return work(jobs.Job(lone_channel()))
+
+        return make_job(2, **settings).parallel(machine)
+
+    return run
+
+
+def test_gradients_of_several_dtypes_are_averaged_after_nan_was_refused(on_two_machines):
+    def work(job):
+        net = torch.nn.ParameterList(torch.zeros(2, dtype=dtype) for dtype in (torch.float32, torch.float64))
+        hook = codec_hook({"type": "fp16", "on_nonfinite": "refuse"})
+        hook._start_in_job(job, net)
+        (sum(net).sum() * (torch.nan if job.rank else 1)).backward()
+        with pytest.raises(NonFiniteError, match="the gradient of rank 1"):
+            hook._average_over_job()
+        net.zero_grad()
+        (sum(net).sum() * job.rank).backward()
+        hook._average_over_job()
+        with pytest.raises(NotSupportedError, match=r"does not work with DDP's join\(\)"):
+            hook(None, Mock())  # outside of backward
+        return [weight.grad.tolist() for weight in net]
+
+    assert on_two_machines(work) == [[[0.5, 0.5]] * 2] * 2
+
+
+def test_a_store_that_averages_is_refused(on_two_machines):
+    with pytest.raises(NotSupportedError, match="created with average=True"):
+        on_two_machines(lambda job: codec_hook()._start_in_job(job, torch.nn.Linear(1, 1)), average=True)
+
+
+def test_a_wrapper_that_leaves_out_processes_or_parameters_is_refused(process_group, monkeypatch):
+    process_group(2)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    with pytest.raises(NotSupportedError, match="DDP spans 1 of this machine's 2 processes"):
+        _job_around(torch.distributed.new_group([0]))
+    ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), init_sync=False)
+    ddp.skip_all_reduce_unused_params = True  # PyTorch 2.7 has no such argument
+    with pytest.raises(NotSupportedError, match="with skip_all_reduce_unused_params"):
+        check_ddp(ddp)
+
+
+def test_a_gossip_job_keeps_the_hook_within_the_machine(monkeypatch, caplog):
+    monkeypatch.setattr(jobs, "has_other_workers", lambda: True)
+    monkeypatch.setenv("DMLC_NUM_SERVER", "0")
+    assert jobs.job_to_average_over() is None
+    assert "averages only over the 1 process(es)" in caplog.text
+
+
+class Epochs(IterableDataset):
+    def set_epoch(self, epoch):
+        self.first = 10 * epoch
+
+    def __iter__(self):
+        return iter(range(self.first, self.first + 5))
+
+
+def test_loaders_are_divided_among_the_machines_or_refused(on_two_machines):
+    def work(job):
+        with pytest.raises(ConfigError, match="needs a DataLoader, but got a list"):
+            shard_loader(job, [], 0)
+        with pytest.raises(ConfigError, match="cannot divide the order of a list"):
+            shard_loader(job, DataLoader(range(4), batch_sampler=[[0], [1, 2]]), 0)
+        ordered = shard_loader(job, DataLoader(range(4), sampler=DistributedSampler(range(4), 1, 0, shuffle=False)), 0)
+        stream = shard_loader(job, DataLoader(Epochs()), 0)
+        stream.dataset.set_epoch(3)
+        return [int(sample) for loader in (ordered, stream) for sample in loader]
+
+    assert on_two_machines(work) == [[0, 2, 30, 32], [1, 3, 31, 33]]

@@ -184,3 +184,9 @@ def test_the_function_of_a_schedule():
 
     (found,) = differences(with_warm_up(20), with_warm_up(10))
     assert found.endswith("=[0.05, 0.5, 1.0, 1.0], not [0.1, 1.0, 1.0, 1.0]")
+
+
+def test_a_scheduler_that_is_given_twice_is_described_once():
+    optimizer, found = torch.optim.AdamW(torch.nn.Linear(1, 1).parameters()), Hyperparameters()
+    found.add([optimizer, lr_scheduler.CosineAnnealingLR(optimizer, 50)] * 2)
+    assert found.describe("8") == hyperparameters()

@@ -7,15 +7,17 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
-from kvstore.errors import KVStoreError
+from kvstore.errors import ConfigError, KVStoreError, NonFiniteError
 from kvstore.runtime.handle import Handle
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
 from kvstore.bindings.torch import DistributedOptimizer  # noqa: E402
+from kvstore.bindings.torch.optimizer import exchange  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -150,3 +152,68 @@ def test_ranks_stay_identical_if_one_skips_a_step(make_job: Any, regression: Any
 
     first, second = make_job(2, 1).parallel(train)
     regression.check([first], second, 0.0)
+
+
+def two_weights(store="device", **options):
+    weights = torch.nn.ParameterList(torch.zeros(100) for _ in range(2))
+    return weights, DistributedOptimizer(torch.optim.SGD(weights, 1.0), weights, store, **options)
+
+
+def interrupt_after_the_first_gradient(weights):
+    hook = weights[0].register_post_accumulate_grad_hook(lambda _: signal.raise_signal(signal.SIGINT))
+    with hook, pytest.raises(KeyboardInterrupt):
+        weights[0].sum().backward()
+
+
+def test_an_interrupted_pass_admits_no_new_group_and_is_completed_before_a_closure():
+    weights, optimizer = two_weights()
+    interrupt_after_the_first_gradient(weights)
+    with pytest.raises(ConfigError, match="add_param_group: gradients are being exchanged"):
+        optimizer.add_param_group({"params": torch.zeros(1, requires_grad=True)})
+    optimizer.wrapped.step(closure=lambda: sum(weights).sum().backward())
+    assert [weight[0].item() for weight in weights] == [-2, -1]
+
+
+def test_zero_grad_reports_that_the_store_failed_in_an_interrupted_pass(monkeypatch):
+    monkeypatch.setattr(exchange, "FUSED", 1)
+    weights, optimizer = two_weights()
+    monkeypatch.setattr(optimizer.kvstore, "pushpull_async", Mock(side_effect=KVStoreError("out of memory")))
+    interrupt_after_the_first_gradient(weights)
+    with pytest.raises(KVStoreError, match="out of memory"):
+        optimizer.zero_grad()
+
+
+def test_a_step_that_was_interrupted_just_before_it_sent_can_be_repeated(make_job):
+    def train(store):
+        weights, optimizer = two_weights(store, backward_passes_per_step=None)
+        (sum(weights).sum() * (1 + 2 * store.rank)).backward()
+        with patch.object(store, "pushpull_async", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+            optimizer.step()
+        optimizer.step()
+        return [weight[0].item() for weight in weights]
+
+    assert make_job(2).parallel(train) == [[-2, -2]] * 2
+
+
+def test_ctrl_c_at_the_end_of_backward_does_not_affect_another_optimizer():
+    weights, optimizer = two_weights()
+    others, other_optimizer = two_weights(optimizer.kvstore)
+    with patch.object(exchange, "at_end_of_pass", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        sum(weights).sum().backward()
+    optimizer.zero_grad()
+    sum(others).sum().backward()
+    other_optimizer.step()
+    assert (weights[0].grad, others[0][0].item()) == (None, -1)
+
+
+def test_an_interrupted_step_that_another_rank_aborts_is_skipped(make_job):
+    options = {"compression_params": {"type": "fp16"}, "backward_passes_per_step": None}
+    (weights, optimizer), (others, other_optimizer) = make_job(2).parallel(lambda store: two_weights(store, **options))
+    sum(weights).sum().backward()
+    with patch.object(exchange, "_error_of", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        optimizer.step()
+    (sum(others).sum() * torch.nan).backward()
+    with pytest.raises(NonFiniteError):
+        other_optimizer.step()
+    optimizer.zero_grad()
+    assert not weights[0].any()

@@ -9,6 +9,8 @@ import gc
 import io
 import logging
 import os
+import shutil
+import signal
 import sys
 from pathlib import Path
 from unittest import mock
@@ -22,6 +24,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 import kvstore
 from kvstore.bindings.torch import LocalSteps
+from kvstore.bindings.torch.checkpoint.local_steps_per_process import needs_all_processes
+from kvstore.bindings.torch.checkpoint.serialize import deserialize, serialize
+from kvstore.bindings.torch.local_steps import layout, link
 from tests.bindings.torch.local_steps.calls import recorded_calls
 from tests.bindings.torch.local_steps.copying_optimizers import Beside
 
@@ -119,6 +124,30 @@ class Position:
         self.value = state["value"]
 
 
+def check_view_after_two_rounds(local):
+    view = local.kvstore
+    assert (view.workers, view.round, view.local_rank) == ((0, 1, 2, 3), 2, rank % 2)
+    view.user_state |= {"epoch": 1}
+    assert view.user_state["epoch"] == 1 and not hasattr(view, "epoch")
+    assert local.state_dict()["steps"] == local.steps
+
+
+def check_checkpoints_of_other_layouts_are_refused(local):
+    with pytest.raises(kvstore.CheckpointError, match="has the model in 2 shards, and this job has 1"):
+        local.load_checkpoint(FOLDER / f"FSDPSequential on machine {rank // 2}")
+    if rank == 0:
+        shutil.copy(FOLDER / "store.rank1", FOLDER / "store.rank3")
+    dist.barrier()
+    with pytest.raises(kvstore.CheckpointError, match="each of the 4 processes was a worker"):
+        local.kvstore.load(FOLDER / "store")
+
+
+def check_sigterm_spreads_within_its_replica(local):
+    with mock.patch.object(link, "is_ending", lambda: rank == 1), mock.patch("signal.raise_signal") as raised:
+        local.step()
+    assert raised.mock_calls == ([mock.call(signal.SIGTERM)] if rank == 0 else [])
+
+
 def check_ddp():
     net = model(rank)
     ddp = DistributedDataParallel(net, find_unused_parameters=True, init_sync=False)
@@ -134,6 +163,7 @@ def check_ddp():
     net.seen += 1 + rank
     local.finish()
     check_one_model(net, expected())
+    check_view_after_two_rounds(local)
     assert net.seen == 1 and "averaged" not in logged.getvalue()
     size = 4 * len(flat(net))
     assert local.stats()["total"]["sent_bytes"] == 2 * size and local.stats()["total"]["wait_seconds"] > 0
@@ -162,6 +192,8 @@ def check_ddp():
     local.restart()
     assert dist.get_world_size(ddp.process_group) == 2
     state = check_resuming(ddp, sgd(net), local)
+    check_checkpoints_of_other_layouts_are_refused(local)
+    check_sigterm_spreads_within_its_replica(local)
     ddp.register_comm_hook(None, fp16_compress_hook)
     with pytest.raises(kvstore.ConfigError, match="Remove the hook"):
         local.step()
@@ -189,6 +221,44 @@ def check_one_machine(state):
     ddp = DistributedDataParallel(net[2])
     local.step()
     assert ("but LocalSteps shares them" in logged.getvalue()) == (rank == 0)
+    local.close()
+
+
+def check_a_job_whose_workers_are_all_processes():
+    from torch.distributed.fsdp import fully_shard
+
+    LocalSteps(DistributedDataParallel(model(0)), optimizer=(), replica_size=2, **EXACT).close()
+    assert ("2 processes share a DDP model" in logged.getvalue()) == (rank == 0)
+    local = LocalSteps(net := model(0), optimizer=(), ddp=(), **EXACT)
+    fully_shard(net, mesh=dist.init_device_mesh("cpu", (4,)))
+    with pytest.raises(kvstore.ConfigError, match="sharded after LocalSteps was created"):
+        local.step()
+    with pytest.raises(kvstore.ConfigError, match="they hold shards of one model"):
+        LocalSteps(net, kvstore=local.kvstore, optimizer=(), ddp=())
+
+
+def check_wrappers_that_cannot_be_narrowed():
+    hooked, normalized = DistributedDataParallel(model(0)), DistributedDataParallel(model(0))
+    hooked.register_comm_hook(None, fp16_compress_hook)
+    normalized.module.norm = nn.SyncBatchNorm(1, affine=False)  # DDP would refuse it on the CPU
+    pair = DistributedDataParallel(model(0), process_group=dist.new_subgroups(2)[0])
+    for ddp, text in (hooked, "Remove the hook"), (normalized, "layer 'norm'"):
+        with pytest.raises(kvstore.ConfigError, match=text):
+            LocalSteps(ddp, optimizer=())
+    with pytest.raises(kvstore.ParameterError, match="the model's group has 2 processes"):
+        LocalSteps(pair, optimizer=(), replica_size=1)
+
+
+def check_processes_that_come_too_late():
+    ddp = DistributedDataParallel(model(0))
+    if rank == 0:
+        with mock.patch.object(layout, "start_timeout", lambda _: 0):
+            assert LocalSteps(ddp, kvstore="device", optimizer=(), **EXACT).replica_size == 1
+        assert "the script must update the others" in logged.getvalue()
+    dist.barrier()
+    if rank:
+        with pytest.raises(kvstore.ConfigError, match="after the others had stopped waiting"):
+            LocalSteps(ddp, kvstore="device", optimizer=(), **EXACT)
 
 
 class Recommender(nn.Module):
@@ -343,16 +413,23 @@ def check_fsdp():
     local.kvstore.set_optimizer("diloco", learning_rate=0.7, momentum=0.9)
     local.finish()
     check_resuming(net, optimizer, local)
+    teacher = fully_shard(model(0), mesh=mesh["devices"])
+    assert [needs_all_processes(one, local._parameters) for one in (teacher, nn.Sequential(net))] == [True, False]
+    with pytest.raises(kvstore.CheckpointError, match=r"no parameter of shape \(33, 6\) has a shard"):
+        deserialize(serialize(teacher[0].weight))
 
 
 def check_nested():
     ddp = DistributedDataParallel(model(rank))
     optimizer = sgd(ddp)
+    with pytest.raises(kvstore.ParameterError, match="these 2 processes are one worker"):
+        LocalSteps(ddp, optimizer=(), replica_size=1)
     local = LocalSteps(ddp, **EXACT)
     assert (local.kvstore.rank, local.kvstore.num_workers, local.num_replicas) == (rank, 4, 2)
     train(ddp, optimizer, local, 6)
     local.finish()
     torch.testing.assert_close(flat(ddp), expected())
+    check_view_after_two_rounds(local)
     files = {
         name.removeprefix("local_steps.").removesuffix(".safetensors") for name in local.checkpoint_dict()["files"]
     }
@@ -384,7 +461,10 @@ else:
     check_resized_buffers()
     check_followers_get_loaded_master_weights()
     check_a_script_that_gives_no_objects_may_wrap_its_model_again()
+    check_wrappers_that_cannot_be_narrowed()
+    check_processes_that_come_too_late()
     check_one_machine(check_ddp())
+    check_a_job_whose_workers_are_all_processes()
 (FOLDER / f"done{rank}").touch()  # before the barrier: a launcher does not wait for forked processes
 dist.barrier()
 dist.destroy_process_group()

@@ -326,3 +326,26 @@ def test_replacements_save_a_checkpoint_that_loads(make_job, tmp_path, replaced)
         return run.local.steps, run.values()
 
     assert make_job(2).parallel(load) == [(run.local.steps, run.values()) for run in runs]
+
+
+def test_a_parameter_that_is_excluded_only_when_loading_is_named(tmp_path):
+    Run("device").local.save_checkpoint(tmp_path)
+    with pytest.raises(CheckpointError, match=r"only one of them trains '2\.bias'\. It is excluded now"):
+        Run("device", exclude="2.bias").local.load_checkpoint(tmp_path)
+
+
+def test_loading_needs_replica_0(make_job, tmp_path):
+    job = make_job(2, min_workers=1)
+    runs = job.parallel(lambda store: Run(store).train(4))
+    job.parallel(lambda store: runs[store.rank].local.save_checkpoint(tmp_path, strict=False))
+    job.stores[0]._leave(failed=True)
+    with pytest.raises(CheckpointError, match="that needs replica 0"):
+        runs[1].local.load_checkpoint(tmp_path)
+
+
+def test_a_process_that_fails_exits_without_waiting_for_the_check(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint_check, "AtExit", at_exit := Mock())
+    store = Mock(workers=[0, 1])
+    checkpoint_check.CheckpointCheck(store, Mock()).note_checkpoint(tmp_path, 4, Mock())
+    at_exit.call_args.args[0](failed=True)
+    assert store.mock_calls == []

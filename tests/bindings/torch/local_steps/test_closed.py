@@ -15,6 +15,7 @@ def test_a_load_of_the_store_leaves_the_model_of_a_closed_run_alone(make_job, re
         old = LocalSteps(old_net, kvstore=store, optimizer=(), sync_every=1)
         uncollected = old._link.worker
         old.close()
+        old.close()  # does nothing
         before = old_net[0].weight.clone()
         local = LocalSteps(net, kvstore=store, optimizer=(), sync_every=1)
         store.save(tmp_path / "saved")

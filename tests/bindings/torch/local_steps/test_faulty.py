@@ -63,3 +63,17 @@ def test_three_replicas_of_two_processes_with_loader_processes(tmp_path, preload
     assert {index for result in results for step in result["seen"] for index in step} == set(range(1000))
     early = [index for result in results for step in result["seen"][:24] for index in step]
     assert len(set(early)) == len(early)
+
+
+def test_recovery_repairs_buffers_and_names_an_excluded_parameter(make_job, caplog):
+    def train(store):
+        net = torch.nn.Linear(1, 1)
+        net.register_buffer("range", torch.tensor([1, torch.inf]))
+        local = LocalSteps(net, 1, store, None, optimizer=(), exclude="bias")
+        for tensor in net.state_dict().values() if store.rank == 0 else ():
+            tensor[0] = torch.nan
+        local.step()
+        return net.range.tolist()
+
+    assert make_job(3).parallel(train) == [[0, torch.inf], [1, torch.inf], [1, torch.inf]]
+    assert caplog.text.count("the excluded parameter 'bias' is NaN or infinite") == 1

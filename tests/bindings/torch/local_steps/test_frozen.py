@@ -139,3 +139,23 @@ def test_a_vacant_slot_need_not_edit_the_frozen_layer(make_job):
         assert torch.equal(run.net[2].weight, model(1)[2].weight)
 
     make_job(3, 1, max_workers=3, initial_workers=2, min_workers=1).parallel(train)
+
+
+def test_an_edit_is_not_equalized_in_a_round_that_a_worker_misses(make_job):
+    punctual, _ = make_job(2).parallel(lambda store: Run(store, frozen=True, round_deadline=0.05))
+    punctual.net[2].load_state_dict(model(1)[2].state_dict())
+    punctual.train(EVERY)
+    assert punctual.local.stats()["rounds"] == 1 and torch.equal(punctual.net[2].weight, model(1)[2].weight)
+
+
+def test_a_restart_undoes_one_ranks_edit_that_a_round_still_carries(make_job):
+    def train(store):
+        run = Run(store, frozen=True, delay=2)
+        if store.rank == 1:
+            run.net[2].load_state_dict(model(1)[2].state_dict())
+        run.train(EVERY)
+        run.local.restart()
+        run.train(2 * EVERY)
+        assert torch.equal(run.net[2].weight, model()[2].weight)
+
+    make_job(2).parallel(train)

@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch.local_steps.layout import split
-from kvstore.compat.discovery import instances_of
-from kvstore.errors import ParameterError
-from tests.launched import GRADKV, run_to_end
+from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps.layout import _check_sharded, split  # noqa: E402
+from kvstore.compat.discovery import instances_of  # noqa: E402
+from kvstore.errors import ConfigError, ParameterError  # noqa: E402
+from tests.launched import GRADKV, run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -41,3 +42,26 @@ def test_instances_of_subclasses_are_found():
 
     wrappers = [Wrapper(), Subclass()]
     assert instances_of(Wrapper) == wrappers
+
+
+def test_replicas_with_different_numbers_of_shards_are_refused():
+    with pytest.raises(ConfigError, match=r"sharded over \[2, 3\] processes"):
+        _check_sharded([[0, 1], [2, 3, 4]], None)
+
+
+@pytest.mark.filterwarnings("ignore:FSDP is switching to use `NO_SHARD`")
+def test_fsdp1_is_refused(process_group):
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    process_group(1)
+    net = FullyShardedDataParallel(torch.nn.Linear(2, 2), device_id=torch.device("cpu"))
+    with pytest.raises(ConfigError, match="but not FullyShardedDataParallel"):
+        LocalSteps(net, kvstore="device", optimizer=(), ddp=())
+
+
+def test_a_wrapper_whose_group_was_destroyed_is_ignored(process_group):
+    process_group(1)
+    group = torch.distributed.new_group([0])
+    ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=group)
+    torch.distributed.destroy_process_group(group)
+    assert list(LocalSteps(ddp, kvstore="device", optimizer=(), exclude="*bias").excluded) == ["module.bias"]

@@ -12,7 +12,7 @@ from kvstore.errors import ConfigError, ParameterError
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
 
-from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
+from kvstore.bindings.torch import DistributedOptimizer, ElasticSampler, LocalSteps  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -145,3 +145,29 @@ def test_a_refused_setting_leaves_the_store_to_the_next_local_steps(make_job):
     local = LocalSteps(net, 1, store)
     local.step()
     assert local.stats()["rounds"] == 1
+
+
+def alone(**settings):
+    return LocalSteps(torch.nn.Linear(1, 1), 1, "device", None, optimizer=(), **settings)
+
+
+@pytest.mark.parametrize(
+    ("call", "text"),
+    [
+        (lambda: alone(detect_edits="no"), "detect_edits: got 'no', expected True or False"),
+        (lambda: alone(replica_size=2), "None, since no DDP wraps the model"),
+        (lambda: alone(weight_copies="master").step(), "'master' without an optimizer"),
+        (lambda: alone().register_state(3), "register_state: got int"),
+        (lambda: alone().checkpoint_dict(3), "stateful_objects: got int"),
+        (lambda: alone().share_data(torch.utils.data.DataLoader(object()), steps=1), "a dataset with a length"),
+        (lambda: ElasticSampler(range(4), None, samples_per_step=1), r"a kvstore\.bindings\.torch\.LocalSteps"),
+    ],
+)
+def test_bad_arguments_are_named(call, text):
+    with pytest.raises(ParameterError, match=text):
+        call()
+
+
+def test_a_replica_of_one_process_broadcasts_without_a_process_group():
+    alone().replica_group.broadcast([tensor := torch.ones(1)])
+    assert tensor == 1

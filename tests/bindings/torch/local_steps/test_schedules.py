@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.local_steps.balance import Balancer
 from tests.kvstore.conftest import wait_for_snapshot
@@ -14,6 +15,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch.optim import lr_scheduler  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps.schedule_reports import MAX_SCHEDULERS, Report, ScheduleReports  # noqa: E402
 from kvstore.bindings.torch.local_steps.scheduler_chain import SchedulerChain  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -128,3 +130,28 @@ def test_a_scheduler_whose_position_no_worker_knows_is_named(make_job, monkeypat
     monkeypatch.setattr(Balancer, "next_step", lambda self, steps, grid: steps + 2)
     make_job(2).parallel(lambda store: Script(store, balance=True).train(16))
     assert caplog.text.count("its StepLR is at step 0") == 2 and "ExponentialLR" not in caplog.text
+
+
+def test_a_rate_that_is_a_tensor_goes_back_in_place():
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], torch.tensor(1.0))
+    chain, scheduler = SchedulerChain(optimizer), lr_scheduler.ExponentialLR(optimizer, 0.5)
+    chain.add(scheduler)
+    rate = optimizer.param_groups[0]["lr"]
+    for position in (3, 1):
+        chain.move_to({scheduler: position})
+    assert optimizer.param_groups[0]["lr"] is rate and rate == 0.5
+
+
+def test_schedulers_beyond_the_table_have_no_reports():
+    reports = ScheduleReports(kvstore.create("device"))
+    reports.send([Report(4, 4, False, True, 0)] * (MAX_SCHEDULERS + 1))
+    assert reports.received(MAX_SCHEDULERS) == (None, None)
+
+
+def test_a_scheduler_that_cannot_be_saved_does_not_end_the_training(make_job, tmp_path, caplog):
+    script = Script(make_job(1, checkpoint_dir=str(tmp_path), checkpoint_every=1).stores[0])
+    script.per_step.attachment = object()
+    for _ in range(6):
+        for stepping in (*script.optimizers, script.per_step, script.local):
+            stepping.step()
+    assert script.local.steps == 6 and "/state/attachment, which cannot be saved" in caplog.text

@@ -5,6 +5,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,6 +23,7 @@ from datasets.distributed import split_dataset_by_node  # noqa: E402
 from torch.utils.data import DataLoader, IterableDataset  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
+from kvstore.bindings.torch.local_steps.data import datasets_internals  # noqa: E402
 from tests.launched import GRADKV, run_to_end  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -327,3 +329,13 @@ def test_replicas_of_two_processes_and_of_one(tmp_path, preloaded):
     assert seen == {100 * shard + offset for shard in range(24) for offset in range(shard * 7 % 40)}
     early = [one for result in results for step in result["seen"][:20] for one in step]
     assert len(set(early)) == len(early)
+
+
+def test_the_interleaving_within_the_shuffle_of_datasets_5_0_is_accepted(monkeypatch):
+    monkeypatch.setattr(datasets_internals, "_shuffle_groups_files", lambda: True)
+    stream, files = Numbers([0, 1], 1, []), SimpleNamespace(stopping_strategy="all_exhausted")
+    stream._ex_iterable = SimpleNamespace(buffer_size=8, ex_iterable=files)
+    assert datasets_internals.check_stream(stream) == ""
+    files.probabilities = [0.9, 0.1]
+    with pytest.raises(ParameterError, match="It uses interleave_datasets"):
+        datasets_internals.check_stream(stream)

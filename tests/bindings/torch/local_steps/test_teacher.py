@@ -422,3 +422,48 @@ def test_a_teacher_in_half_precision_may_move_in_other_rounds_on_each_rank(make_
 
     first, second = make_job(2).parallel(script)
     assert first == second == pytest.approx((network()[0].bias * 1.02**3).tolist(), rel=0.02)
+
+
+def test_a_saved_shape_is_given_to_buffers_but_not_to_parameters(caplog):
+    tensors = {"queue": torch.zeros(1), "weight": nn.Parameter(torch.zeros(1), requires_grad=False)}
+    frozen = FrozenState(modified.ModifiedFrozen(tensors, list), None)
+    frozen.load_state_dict({"version": 1, "notes": {}, "tensors": [(name, torch.ones(2)) for name in tensors]})
+    assert [tensor.tolist() for tensor in tensors.values()] == [[1, 1], [0]]
+    assert "such as 'weight', are not loaded" in caplog.text
+
+
+def test_a_new_parameter_and_any_change_of_an_integer_count_as_modified():
+    tensors = {"count": nn.Parameter(torch.tensor([1000]), requires_grad=False)}
+    tracker = modified.ModifiedFrozen(tensors, list)
+    tracker.record(tensors)
+    tensors["count"] += 1
+    tensors["new"] = nn.Parameter(torch.ones(1), requires_grad=False)
+    assert tracker.find() == ["count", "new"]
+
+
+def test_a_replacement_that_saves_before_it_has_the_teacher_gets_it_after_loading(make_job, tmp_path):
+    def resume(store):
+        run = Run(store)
+        run.local.load_checkpoint(tmp_path)
+        return run.train(16).teacher_values()
+
+    for run in with_a_replacement(make_job):
+        run.local.save_checkpoint(tmp_path, strict=False)
+    original, joiner = make_job(2).parallel(resume)
+    assert joiner == original and joiner["n_averaged"] == 16
+
+
+def test_the_teacher_of_a_replacement_that_is_left_alone_becomes_the_jobs(make_job):
+    original, joiner = with_a_replacement(make_job)
+    original.store._leave(failed=True)
+    assert joiner.local._link.worker.is_stale
+    assert not joiner.train(20).local._link.worker.is_stale
+
+
+def test_a_sender_that_has_just_become_faulty_sends_no_teacher(make_job, caplog):
+    job = make_job(3, min_workers=1)
+    runs = job.parallel(lambda store: Run(store, nan_at=None if store.rank else 15, factor=1e6, late=True).train(12))
+    runs[2] = Run(replace(job, 2), late=True)
+    runs[2].local.step()
+    job.parallel(lambda store: runs[store.rank].train(16))
+    assert "rank 2 did not get the frozen parameters from rank 0" in caplog.text

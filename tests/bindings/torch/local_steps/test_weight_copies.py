@@ -3,6 +3,7 @@
 import copy
 import itertools
 from importlib.util import find_spec
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,8 @@ schedulefree = pytest.importorskip("schedulefree", reason="pip install '.[test-t
 from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps, Trainer  # noqa: E402
+from kvstore.bindings.torch.model.parameters import Parameters  # noqa: E402
+from kvstore.bindings.torch.weight_copies.copies import WeightCopies  # noqa: E402
 from tests.bindings.torch.local_steps.copying_optimizers import Beside, MasterSGD  # noqa: E402
 
 pytestmark = pytest.mark.slow
@@ -490,3 +493,38 @@ def test_the_trainers_schedule_free_optimizer_follows_the_rounds(make_job, tmp_p
         torch.testing.assert_close(one.seen[1:-2:2], one.seen[:-2:2])
         trainer.optimizer.eval()
     assert torch.equal(*(flat(trainer.model.parameters()) for trainer in trainers))
+
+
+def test_madgrads_origin_moves_with_the_weights_but_is_never_set_to_them():
+    weight, origin = nn.Parameter(torch.ones(2)), torch.zeros(2)
+    optimizer, copies = torch.optim.SGD([weight]), WeightCopies(Parameters([weight]))
+    optimizer.state[weight] = {"grad_sum_sq": torch.ones(2), "x0": origin}
+    copies.add(optimizer)
+    copies.count_step(is_round=True)
+    with copies.following():
+        weight.data += 2
+    copies.align(weights_are_new=True)
+    copies.reset()
+    assert origin.tolist() == [2, 2]
+
+
+@pytest.mark.parametrize(("dtype", "trusted"), [(torch.bfloat16, {"weight"}), (torch.float32, set())])
+def test_wider_state_shows_that_a_plain_optimizer_may_have_masters(dtype, trusted):
+    weight = nn.Parameter(torch.ones(2).bfloat16())
+    optimizer, copies = torch.optim.SGD([weight]), WeightCopies(Parameters({"weight": weight}))
+    optimizer.state[weight] = {"momentum_buffer": torch.zeros(2, dtype=dtype)}
+    copies.add(optimizer)
+    assert copies.accounted_for() == trusted
+
+
+def test_an_interrupted_round_does_not_count_as_undone(make_job):
+    def train(store):
+        run = Run(store, "inside", sync_every=10)
+        with (
+            patch.object(run.local._steps, "synchronize", side_effect=KeyboardInterrupt),
+            pytest.raises(KeyboardInterrupt),
+        ):
+            run.train(10)
+        return run.train(10).weights()
+
+    assert torch.equal(*make_job(2).parallel(train))

@@ -5,6 +5,7 @@ import os
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,13 +14,15 @@ from msgspec.structs import replace
 from kvstore.distributed.hierarchy import peers
 from kvstore.distributed.hierarchy.sum_within_machine import Hierarchy, find_peers
 from kvstore.distributed.store import DistStore
-from kvstore.errors import KVStoreError
+from kvstore.errors import KVStoreError, OperationTimeoutError
 from kvstore.launchers.ray import Services
 from kvstore.values.machine_sum import MachineSum
 from tests.cases.conftest import _script
 from tests.kvstore.conftest import wait_for_snapshot
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch.hierarchy import reductions  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -315,3 +318,74 @@ def test_ray_restarts_the_job_for_each_worker_of_a_machine_and_keeps_the_sum(tmp
             assert list(tasks.map(run, range(3))) == RESTARTED
     finally:
         services.end()
+
+
+# --- sums between GPUs, with a mock in place of NCCL ------------------------------------------------------------------
+
+
+@pytest.fixture
+def workers_with_gpus(make_job):
+    workers = make_job(3).parallel(lambda store: Worker(store, "aab"))
+    for worker in workers[:2]:
+        worker.hierarchy = reductions.TensorHierarchy(worker.store, worker.peers)
+        worker.hierarchy.assign(dict.fromkeys(worker.keys, SIZE))
+        worker.hierarchy._gpus = Mock()
+        worker.hierarchy._stream = lambda: Mock(query=lambda: False)
+    return workers
+
+
+def start_on_gpus(worker):
+    gradients = {key: torch.ones(SIZE) for key in worker.keys}
+    return worker.hierarchy.all_reduce_on_gpus(gradients, gradients, 0)
+
+
+def test_a_failure_of_nccl_aborts_the_round_on_all_machines(workers_with_gpus):
+    *neighbors, remote = workers_with_gpus
+    both = threading.Barrier(2)
+
+    def fail(*_):
+        both.wait(PATIENCE)
+        raise RuntimeError("NCCL error")
+
+    def step(worker):
+        worker.hierarchy._gpus.reduce = fail
+        with pytest.raises(RuntimeError, match="NCCL error"):
+            start_on_gpus(worker).wait()
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(step, neighbors))
+    with pytest.raises(KVStoreError, match="was interrupted while it summed"):
+        remote.step()
+
+
+def test_an_interrupted_sum_between_gpus_aborts_the_round(workers_with_gpus, monkeypatch):
+    monkeypatch.setattr(reductions, "PATIENCE", 0)
+    *neighbors, remote = workers_with_gpus
+    start_on_gpus(neighbors[0]).give_up()
+    for handle in [start_on_gpus(neighbors[1]), remote.start()][::-1]:
+        with pytest.raises(KVStoreError, match="rank 0 was interrupted while it summed"):
+            handle.wait()
+
+
+def test_no_worker_calls_nccl_if_its_peer_exits_before_it_votes(workers_with_gpus, monkeypatch):
+    monkeypatch.setattr(reductions, "PATIENCE", PATIENCE)
+    survivor, lost, _ = workers_with_gpus
+    lost.hierarchy._meetings.join()
+    lost.hierarchy._send_notices()
+    with ThreadPoolExecutor(1) as pool:
+        started = pool.submit(start_on_gpus, survivor)
+        for _ in ("offers", "vote"):
+            lost.until(lambda: lost.hierarchy._notices.receive(0))
+        lost.peers.close(os.getpid())
+        started.result().give_up()
+    assert survivor.hierarchy._gpus.mock_calls == []
+
+
+def test_connecting_the_gpus_does_not_wait_forever_for_a_peer(workers_with_gpus, monkeypatch):
+    worker, absent, _ = workers_with_gpus
+    with monkeypatch.context() as patch:
+        patch.setattr(worker.store, "deadline_of_wait", lambda _: 0)
+        with pytest.raises(OperationTimeoutError, match="for rank 1 of its machine"):
+            worker.hierarchy.connect_gpus([torch.ones(1)])
+    absent.peers.close(os.getpid())
+    assert not worker.hierarchy.connect_gpus([torch.ones(1)])

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.errors import ConfigError
 from tests.kvstore.conftest import wait_for_snapshot
+from tests.kvstore.local_steps.test_catch_up import replace
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
+
+from kvstore.bindings.torch import DistributedOptimizer, LocalSteps  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -55,3 +59,32 @@ def test_a_replacement_continues_the_schedule_with_a_checkpoints_optimizer(run_j
     assert known in (10, 20, 30, 40)
     assert "loads the state of Adam from rank" in result.output
     assert "starts without the state of DataPosition" in result.output
+
+
+def test_a_replacement_gets_the_framework_state_of_its_own_rank(make_job, tmp_path):
+    def start(store):
+        local = LocalSteps(torch.nn.Linear(1, 1), 1, store, None, optimizer=())
+        state = torch.tensor([7 + store.rank], dtype=torch.uint8)
+        return local, local._link.worker.registered_state.add_to_periodic("framework", state.numpy)
+
+    def train(store):
+        local, restored = start(store)
+        assert restored is None
+        for _ in range(4):
+            local.step()
+            wait_for_snapshot(store)
+
+    job = make_job(2, min_workers=1, checkpoint_dir=str(tmp_path), checkpoint_every=2)
+    job.parallel(train)
+    assert start(replace(job, 1))[1].tolist() == [8]
+
+
+def test_a_replacement_is_refused_if_only_the_workers_hold_the_model(make_job):
+    def train(store):
+        net = torch.nn.Linear(1, 1)
+        DistributedOptimizer(torch.optim.SGD(net.parameters()), net, store).step()
+
+    job = make_job(2, min_workers=1)
+    job.parallel(train)
+    with pytest.raises(ConfigError, match="rank 1 is a replacement worker, but the weights"):
+        train(replace(job, 1))

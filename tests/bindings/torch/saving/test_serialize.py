@@ -159,3 +159,30 @@ def test_only_placeholder_buffers_take_the_saved_shape():
     for other in (torch.ones(3), torch.nn.Parameter(torch.ones(1), requires_grad=False)):
         with pytest.raises(CheckpointError, match=r"'scale' had shape \(2,\)"):
             deserialize_into(NamedTensors({"scale": other}.copy), saved, "the file")
+
+
+class Counted:
+    def __init__(self, start):
+        self.start, self.count = start, 0
+
+    def __reduce__(self):
+        return Counted, (self.start,), [self.count]
+
+    def __setstate__(self, state):
+        (self.count,) = state
+
+
+def test_a_safe_class_may_describe_its_own_arguments_and_state():
+    counted = Counted(3)
+    counted.count = 5
+    with torch.serialization.safe_globals([Counted]):
+        assert vars(deserialize(serialize(counted))) == {"start": 3, "count": 5}
+
+
+@pytest.mark.parametrize(
+    ("known", "unknown", "text"),
+    [(b"optimizer 3", b"optimizer 9", "does not contain the state"), (b"float16", b"float17", "no dtype 'float17'")],
+)
+def test_an_unknown_version_or_dtype_is_refused(known, unknown, text):
+    with pytest.raises(CheckpointError, match=text):
+        deserialize(serialize(torch.float16).tobytes().replace(known, unknown))

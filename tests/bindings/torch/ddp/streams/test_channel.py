@@ -193,3 +193,28 @@ def test_memory_is_flat_and_the_streams_end_with_the_reducer():
         released = ranks.released
         del ranks
         assert all(event.wait(60) for event in released)
+
+
+@pytest.mark.parametrize("ends", ["this rank", "the other rank"])
+def test_an_exchange_fails_if_a_rank_ends_within_it(ends):
+    ours, theirs = socket.socketpair()
+    released = threading.Event()
+    own = channel.StreamChannel(0, {1: ours}, 60, 60, released.set)
+    with theirs:
+        arrival = next(own.exchange_numbers([[7], [7]]))
+        theirs.recv(20, socket.MSG_PEEK | socket.MSG_WAITALL)  # unread bytes turn its end into a reset
+        (own if ends == "this rank" else theirs).close()
+        assert isinstance(arrival.exception(60), PeerLostError)
+    own.close()
+    assert released.wait(60)
+
+
+def test_a_tensor_whose_messages_arrive_while_the_process_exits_fails(monkeypatch):
+    ranks = Simulated(2, monkeypatch)
+    ranks.mean(drawn(2))
+    ranks.held = True
+    (_, job), _ = ranks.submit_all(drawn(2))
+    ranks.settle()
+    ranks.reducers[0]._thread.shutdown()
+    ranks.deliver()
+    assert "after shutdown" in str(job.exception(0))

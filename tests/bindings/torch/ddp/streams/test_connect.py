@@ -5,10 +5,11 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.errors import AddressError, ParameterError
+from kvstore.errors import AddressError, KVStoreError, ParameterError
 from kvstore.network.tunnel import LinkStatus, Tunnel
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install '.[torch]' in a clone")
@@ -145,3 +146,19 @@ def test_gloos_interface_takes_precedence_over_nccls(monkeypatch):
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "lo")
     with pytest.raises(AddressError, match="no address on interface 'missing0'"):
         connect.own_host("secret")
+
+
+def test_ranks_without_a_relay_keep_collectives(network, monkeypatch, caplog):
+    monkeypatch.setattr(connect, "Tunnel", Mock(side_effect=KVStoreError("too many processes")))
+    assert network.kinds(2) == {Channel}
+    assert "Rank 0 does not listen: too many processes" in caplog.text
+    monkeypatch.delattr(socket, "send_fds")
+    assert network.kinds(2) == {Channel}
+    assert "Rank 0 does not listen: its operating system has no Unix sockets" in caplog.text
+
+
+def test_the_host_name_serves_without_a_master_or_an_interface(monkeypatch):
+    monkeypatch.delenv("MASTER_ADDR", raising=False)
+    monkeypatch.setattr(connect, "chosen_interface", lambda: "")
+    monkeypatch.setattr(connect, "advertised_host", lambda config: f"towards {config.root_uri}")
+    assert connect.own_host("secret") == f"towards {socket.gethostname()}"
