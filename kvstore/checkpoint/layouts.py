@@ -125,10 +125,6 @@ class OuterFile(SavedFile):
         if read_header(path, verify=True).digest != summary["digest"]:
             raise CheckpointError(f"{path} belongs to another checkpoint than the file of replica 0", path=str(path))
 
-    @property
-    def round(self) -> int:
-        return max(self.header().rounds.values(), default=0)
-
     def read(self) -> Checkpoint:
         checkpoint = super().read()
         checkpoint.arrays = {key: arrays for key, arrays in checkpoint.arrays.items() if key in self.needed}

@@ -131,10 +131,6 @@ class LocalDisk:
             if self._priority(file) not in kept:
                 with suppress(OSError):  # another worker may have been faster
                     file.path.unlink()
-        with suppress(OSError):
-            for draft in folder.glob(DRAFT):
-                if _age(draft) > HOUR:  # its writer was killed
-                    draft.unlink()
 
     def _remove_other_trainings(self) -> None:
         """Nothing tells this machine that a training was given up, so only age can."""

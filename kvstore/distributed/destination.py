@@ -32,7 +32,7 @@ class Destination:
 
     @property
     def parts(self) -> int:
-        """The number of pulls that fill it."""
+        """The number of pulls that fill it in a `pushpull`."""
         return len(self.key.chunks)
 
     @property

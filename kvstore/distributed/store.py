@@ -221,7 +221,7 @@ class DistStore(KVStore):
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
         with self._opened():
             self._calls.flush()
-            values = self._keys.with_values(pairs, "set_value")
+            values = self._keys.with_values(pairs)
             set_values(self._calls, [(target, array) for target, (array,) in values], reset_optimizer)
 
     def push_async(self, key: Keys, value: Array = None, priority: int = 0) -> Handle:

@@ -56,15 +56,13 @@ class WorkerStateMachine(MemberStateMachine):
         return transfer._replace(share=(self.session.covered - before) / max(size, 1))
 
     def submit(self, operation: Operation, parts: Sequence[Part], now: float) -> list[Action]:
-        if self.session is None:
-            operation.refuse(parts, self.member.error or KVStoreError("the job has not started"))
-            return []
+        assert self.session is not None  # a store exists only after Start
         begins = not self.member.trains and any(isinstance(part, Push) for part in parts)
         return (self.member.begin_training() if begins else []) + self.session.submit(operation, parts, now)
 
     def give_up(self, operation: Operation, error: KVStoreError) -> list[Action]:
-        if self.session is not None:
-            self.session.fail(operation, error)
+        assert self.session is not None
+        self.session.fail(operation, error)
         return []
 
     def end(self, error: KVStoreError) -> None:
@@ -74,7 +72,7 @@ class WorkerStateMachine(MemberStateMachine):
 
     def receive(self, sender: str, message: Message, frames: Sequence[Frame], now: float) -> list[Action]:
         if sender == SCHEDULER and self.member.concerns(message):
-            return [*self.member.receive(message, now), *self._follow(now)]
+            return [*self.member.receive(message, now), *self._follow()]
         if isinstance(message, AnnounceSnapshot):
             if message.round not in self.snapshot_rounds:  # each server tells of it
                 self.snapshot_rounds = (*self.snapshot_rounds[-3:], message.round)
@@ -86,7 +84,7 @@ class WorkerStateMachine(MemberStateMachine):
             self.member.peer_wait.receive(message, self.member.name, now)
         if isinstance(message, Failed):
             self._learn_from(message.failure)
-        return [*self._follow(now), *(self.session.receive(sender, message, frames, now) if self.session else [])]
+        return [*self._follow(), *(self.session.receive(sender, message, frames, now) if self.session else [])]
 
     def unreachable(self, to: str, now: float) -> list[Action]:
         """A connection broke. Before the start, what was lost comes again with the next heartbeat."""
@@ -94,7 +92,7 @@ class WorkerStateMachine(MemberStateMachine):
 
     def tick(self, now: float) -> list[Action]:
         self.member.peer_wait.stall = self.session.stall() if self.session else None
-        actions = [*self.member.tick(now), *self._follow(now)]
+        actions = [*self.member.tick(now), *self._follow()]
         if self.session is None:
             return actions
         return actions + self.member.report_progress(self.session.progressed_at, now) + self.session.tick(now)
@@ -105,7 +103,7 @@ class WorkerStateMachine(MemberStateMachine):
         if isinstance(error, PeerLostError) and error.role in tuple(Role) and isinstance(error.rank, int):
             self.member.learn_of(Gone(Role(error.role), error.rank, True, error.age or 0.0))
 
-    def _follow(self, now: float) -> list[Action]:
+    def _follow(self) -> list[Action]:
         actions: list[Action] = []
         for event in self.member.take_events():
             match event:

@@ -163,7 +163,7 @@ class LocalStore(KVStore):
     @_in_turn
     def set_value(self, key: Keys, value: Array = None, *, reset_optimizer: bool = False) -> None:
         pairs = [(name, [array]) for name, array in single_values(key, value, "set_value")]
-        for local, (array,) in self._keys.with_values(pairs, "set_value"):
+        for local, (array,) in self._keys.with_values(pairs):
             local.set_value(host_view(array, local.key, local.template.dtype))
             if reset_optimizer:
                 local.restore_optimizer({}, 0)

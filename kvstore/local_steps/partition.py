@@ -49,9 +49,6 @@ class Partition:
     def __iter__(self) -> Iterator[Fragment]:
         return iter(self._fragments)
 
-    def __len__(self) -> int:
-        return len(self._fragments)
-
     def regroup(self, count: int) -> None:
         """Assign the arrays to so many fragments. Unsent progress and results that are still to be applied are kept.
 
@@ -146,7 +143,7 @@ class Partition:
             fragment.retain(unchanged)
         for key, array in added.items():
             if self._assigns_by_name:
-                fragment = self._fragments[_index_of(key, len(self))]
+                fragment = self._fragments[_index_of(key, len(self._fragments))]
             else:
                 fragment = min(self, key=lambda fragment: len(fragment.global_weights))
             fragment.global_weights[key] = array

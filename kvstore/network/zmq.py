@@ -96,7 +96,7 @@ class ZmqTransport:
         self._poller.register(self._wake_fd, zmq.POLLIN)
 
     def bind(self, endpoint: str) -> str:
-        """Listen on 'tcp://HOST:PORT', 'tcp://HOST:FIRST-LAST' (first free port), 'ipc://PATH' or 'ipc://*'.
+        """Listen on 'tcp://HOST:PORT', 'tcp://HOST:FIRST-LAST' (first free port) or 'ipc://*'.
 
         May be called for several endpoints.
         """
@@ -388,8 +388,6 @@ def _milliseconds(seconds: float) -> int:
 
 
 def _candidates(endpoint: str) -> list[str]:
-    if not endpoint.startswith("tcp://"):
-        return [endpoint]
     host, ports = split_tcp(endpoint)
     return [join_tcp(host, str(port)) for port in parse_ports(ports)]
 

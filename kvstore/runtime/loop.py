@@ -18,7 +18,7 @@ from kvstore.errors import KVStoreError, to_wire
 from kvstore.network.messages import Failed, Message
 from kvstore.network.transport import Transport
 from kvstore.network.wire import Wire
-from kvstore.runtime.state_machine import Action, Adopt, Connect, Reconnect, Send, StateMachine
+from kvstore.runtime.state_machine import Action, Connect, Reconnect, Send, StateMachine
 from kvstore.shared_types import Failure, Frame
 
 _log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class Loop:
                 self._connected.add(action.to)
             elif isinstance(action, Reconnect):
                 self.transport.reconnect(action.to)
-            elif isinstance(action, Adopt):
+            else:
                 self.wire = replace(self.wire, job=action.job)
 
     def send(self, action: Send) -> bool:

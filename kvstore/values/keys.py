@@ -224,12 +224,12 @@ class KeyTable(dict[Key, K]):
                 )
         return pairs
 
-    def with_values(self, pairs: Sequence[tuple[Key, list[Any]]], what: str) -> list[tuple[K, list[Any]]]:
-        """Return the keys with their arrays. Raises unless these have the keys' shapes and types."""
-        known(self, dict(pairs), what, self._rank)
+    def with_values(self, pairs: Sequence[tuple[Key, list[Any]]]) -> list[tuple[K, list[Any]]]:
+        """Return the keys of a `set_value` with their arrays. Raises unless these have the keys' shapes and types."""
+        known(self, dict(pairs), "set_value", self._rank)
         for name, arrays in pairs:
             for array in arrays:
-                check_match(self[name].template, array, name, what)
+                check_match(self[name].template, array, name, "set_value")
         return [(self[name], arrays) for name, arrays in pairs]
 
     def with_gradients(self, pairs: Sequence[tuple[Key, list[Any]]], what: str) -> list[tuple[K, list[Any]]]:

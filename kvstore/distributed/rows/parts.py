@@ -120,15 +120,11 @@ class RowDestination(Destination):
 
 
 class ChosenRows(RowDestination):
-    """The rows with these ascending, unique `ids`."""
+    """The rows with these ascending, unique `ids`. Never the destination of a `pushpull`."""
 
     def __init__(self, key: RowKey, outs: Sequence[Any], ids: NDArray) -> None:
         self.key, self.outs, self.flat, self._direct = key, outs, _NOTHING, None
         self._rows, self._pieces = Rows(ids, np.empty((ids.size, key.width), key.dtype)), key.split(ids)
-
-    @property
-    def parts(self) -> int:
-        return sum(map(len, self._pieces))
 
     def pulls(self, priority: int) -> Sequence[Pull]:
         return [

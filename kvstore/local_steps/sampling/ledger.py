@@ -127,7 +127,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.workers, _HEADER + len(self.cursors)
 
     def row(self, cursors: Sequence[int], kept: Container[int], speed: int) -> list[int]:
-        """Return a worker's row. `cursors` include the `speed` samples that it has trained on since its last round."""
+        """Return a worker's row. `cursors` include its latest steps, and `speed` is the samples it needs per round."""
         cells = (cursors[shard] << 16 | self.owners[shard] << 2 | (shard in kept) << 1 | 1 for shard in self.shards)
         return [self.version + 1, speed + 1, *cells]
 

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.local_steps.sampling.ledger import MARGIN, Ledger
 from kvstore.local_steps.sampling.order import shuffled
 
 Sample: TypeAlias = tuple[int, int]
@@ -87,8 +87,10 @@ class Reader(msgspec.Struct):
         if len(kept) == len(self.next) and not self._may_keep_all():
             kept = set(sorted(by_urgency, key=lambda shard: shard not in busy)[: (len(kept) + 1) // 2])
         self.next, self.current = {shard: self.next[shard] for shard in sorted(kept)}, None
-        speed, self.speed = self.speed, 0
-        return self.ledger.row(self.cursors, kept, speed)
+        # Its supply has to cover the prefetched samples too, or it would run ahead into later epochs.
+        demand = self.speed + len(self.drawn) // MARGIN
+        self.speed = 0
+        return self.ledger.row(self.cursors, kept, demand)
 
     def adopt(self, ledger: Ledger) -> None:
         """Continue with the ledger after a round."""
