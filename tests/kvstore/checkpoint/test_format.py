@@ -1,5 +1,6 @@
 """The checkpoint file: everything comes back, damage is found, nothing runs, old files survive failures."""
 
+import errno
 import os
 import pickle
 import random
@@ -7,6 +8,7 @@ import stat
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import ml_dtypes
 import msgspec
@@ -362,3 +364,32 @@ def test_arrays_that_do_not_fit_are_refused(tmp_path: Path, checkpoint: Checkpoi
     with pytest.raises(ArrayError, match="'w'"):
         write_checkpoint(tmp_path / "c", checkpoint)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_file_system_without_locks_can_be_written(tmp_path, monkeypatch):
+    monkeypatch.setattr("fcntl.flock", Mock(side_effect=OSError(errno.ENOLCK, "No locks available")))
+    assert_round_trip(tmp_path / "c", small())
+
+
+@pytest.fixture
+def table_file(tmp_path):
+    table = Checkpoint({"t": {"value": np.ones((3, 2), "f4")}}, {"t": 0}, tables={"t": module.SavedTable()})
+    write_checkpoint(tmp_path / "c", table)
+    return tmp_path / "c"
+
+
+def test_a_table_that_becomes_unreadable_after_opening_is_reported(table_file, monkeypatch):
+    table = read_checkpoint(table_file).arrays["t"]["value"]
+    os.truncate(table_file, 8)
+    with pytest.raises(CheckpointError, match="truncated while it was being read"):
+        np.asarray(table)
+    monkeypatch.setattr(os, "pread", Mock(side_effect=OSError(errno.ESTALE, "Stale file handle")))
+    with pytest.raises(CheckpointError, match=r"cannot be read: .*Stale file handle"):
+        np.asarray(table)
+
+
+def test_a_table_that_is_smaller_than_its_shape_is_refused(table_file, monkeypatch):
+    monkeypatch.setattr(module, "_digest", Mock(return_value=bytes.fromhex(read_header(table_file).digest)))
+    table_file.write_bytes(table_file.read_bytes().replace(b"[3,2]", b"[4,2]"))
+    with pytest.raises(CheckpointError, match="does not have the size of its shape"):
+        read_checkpoint(table_file)

@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+import kvstore
+from kvstore.checkpoint.format import Checkpoint, SavedTable, write_checkpoint
 from kvstore.checkpoint.periodic import (
     HeldChunk,
     PeriodicCheckpoint,
@@ -148,3 +150,23 @@ def test_nothing_to_go_on_from(folder: str, tmp_path: Path) -> None:
 def test_a_user_state_that_cannot_be_kept_is_refused(state: Any) -> None:
     with pytest.raises(ParameterError, match="at most 4096 bytes"):
         check_user_state(state)
+
+
+def test_a_file_of_save_under_the_name_of_a_part_is_refused(tmp_path):
+    checkpoint = write(tmp_path, 7)
+    write_checkpoint(checkpoint.part(1), Checkpoint())
+    with pytest.raises(CheckpointError, match="is not a part of a periodic checkpoint"):
+        read_parts(checkpoint)
+
+
+@pytest.mark.parametrize(
+    ("chunk", "text"),
+    [
+        (HeldChunk("t", (3, 2), 0, 1, {"value": np.ones(4, "f4")}, SavedTable(parts=2)), "do not add up to its shape"),
+        (HeldChunk("sum", (3,), 0, 1, {}), "key 'sum' is not in this store: call init"),
+    ],
+)
+def test_a_key_that_cannot_be_rebuilt_from_its_parts_is_refused(tmp_path, chunk, text):
+    write_part(PeriodicCheckpoint(tmp_path, 1, "00000000", 1), 0, [chunk], {}, {})
+    with pytest.raises(CheckpointError, match=text):
+        kvstore.create("local").load(tmp_path)

@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from kvstore.checkpoint.format import Checkpoint, read_checkpoint, write_checkpoint
-from kvstore.checkpoint.layouts import SavedFile
+from kvstore.checkpoint.layouts import OuterFile, SavedFile, read_for_resume
 from kvstore.checkpoint.state import (
     Extent,
     filled_encoder,
@@ -219,3 +219,23 @@ def test_every_store_warns(make_job: MakeJob, tmp_path: Path, caplog: pytest.Log
         store.load(tmp_path / "file")
         assert "contains a step that was interrupted when a worker was lost" in caplog.text
         np.testing.assert_array_equal(store.pull("w"), np.ones(2))
+
+
+def test_a_key_that_no_store_can_have_is_not_created(load):
+    with pytest.raises(CheckpointError, match="contains invalid keys"):
+        load(Checkpoint({2**63: {"value": np.zeros(1, F4)}}, {2**63: 0}), None, {}, create=True)
+
+
+def test_the_servers_file_of_another_checkpoint_is_refused(tmp_path):
+    write_checkpoint(tmp_path / "one", saved())
+    write_checkpoint(tmp_path / "other", Checkpoint())
+    with pytest.raises(CheckpointError, match="belongs to another checkpoint"):
+        OuterFile.verify(tmp_path / "other", OuterFile.summary_of(tmp_path / "one"))
+
+
+def test_a_table_that_holds_only_a_sum_is_not_resumed(tmp_path):
+    kv, ones = kvstore.create("local"), np.ones((3, 1), F4)
+    kv.init({"table": kvstore.RowSparse.from_dense(ones), "dense": ones})
+    kv.push({"table": ones, "dense": ones})
+    kv.save(tmp_path / "saved")
+    assert read_for_resume(SavedFile(tmp_path / "saved")).arrays == {"dense": {}}

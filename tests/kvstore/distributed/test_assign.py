@@ -9,13 +9,17 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.distributed.destination import Destination
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.operation import UNTIL_DEADLINE, Request
+from kvstore.distributed.startup import catch_up
 from kvstore.distributed.startup.assign import assignments, declarations
 from kvstore.distributed.store import DistStore
-from kvstore.errors import ArrayError, PeerLostError
+from kvstore.errors import ArrayError, ConfigError, JoinError, NotSupportedError, PeerLostError
 from kvstore.network.messages import Assign, AssignEntry, Declare, KeyEntry
+from kvstore.network.messages.data import Declared, DeclaredEntry
 from kvstore.values.arrays import Template
+from tests.kvstore.local_steps.test_catch_up import replace
 
 MakeJob = Callable[..., Any]
 
@@ -172,3 +176,49 @@ def test_ranks_wait_beyond_the_timeout_while_the_value_of_rank_0_is_arriving(mak
     job = make_job(2, 2, timeout=1.5, rate_limit=0.3, chunk_elements=1024, message_bytes=4096)
     job.parallel(lambda store: store.init({"large": flat(250_000), "small": flat(3) + store.rank}))
     np.testing.assert_array_equal(job.stores[1].pull("small"), flat(3))
+
+
+@pytest.fixture
+def replaced(make_job):
+    """Rank 0, and the replacement of a rank 1 that was lost between the pushes of 'a' and 'b' in round 2."""
+
+    def begin(kv):
+        kv.init({"a": flat(2), "b": flat(2)})
+        for name in "aba":
+            kv.pushpull(name, flat(2))
+
+    job = make_job(2, min_workers=1)
+    job.parallel(begin)
+    replace(job, 1).init({"a": flat(2), "b": flat(2)})
+    return job.stores
+
+
+@pytest.mark.slow
+def test_a_replacement_enters_all_keys_in_the_same_step(replaced):
+    first, second = replaced
+    second.push(["a", "b"], [3 * flat(2)] * 2)
+    first.pushpull("b", flat(2))
+    assert [total[1] for total in first.pushpull(["a", "b"], [flat(2)] * 2)] == [4, 4]
+    with pytest.raises(ConfigError, match="initialize all keys before the first push"):
+        second.init("c", flat(2))
+
+
+@pytest.mark.slow
+def test_a_replacement_can_neither_change_the_compression_nor_save(replaced, tmp_path, caplog):
+    _, kv = replaced
+    kv.set_gradient_compression("2bit")
+    assert kv.compression_of("a") is None and "using the job's compression instead of its own: none" in caplog.text
+    with pytest.raises(NotSupportedError, match="cannot take part in save or load"):
+        kv.save(tmp_path / "saved")
+
+
+def test_catching_up_ends_if_rounds_keep_completing_without_an_announcement(monkeypatch):
+    monkeypatch.setattr(catch_up, "ENTRY_ATTEMPTS", 3)
+    weights, pauses = key("w", 4), []
+    with pytest.raises(JoinError, match="found no round at which to enter"):
+        for step in catch_up.steps_to_catch_up([Destination(weights, [])], None, 1, lambda: 0.0, False):
+            if isinstance(step, float):
+                pauses.append(step)
+            elif isinstance(step[0], Request):
+                step[0].answer = Declared(sequence=0, entries=[DeclaredEntry(weights.entry(), weights.round + 1)]), []
+    assert pauses == [catch_up.SHORTEST_POLL] * 3

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import signal
 from collections.abc import Iterator, Sequence
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.config import Config
-from kvstore.distributed.calls import Calls
+from kvstore.distributed.calls import Calls, lending
 from kvstore.distributed.operation import Operation, Part, Push, Request
 from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import KVStoreError, OperationTimeoutError, ServerError
@@ -165,3 +168,29 @@ def test_run_raises_what_the_operation_ended_with(calls: Calls, recorder: Record
     with pytest.raises(KVStoreError, match="no"):
         failing.run("barrier", [request()])
     failing.close()
+
+
+def test_flush_outlasts_the_timeout_while_the_job_makes_progress(calls, recorder, monkeypatch):
+    operation, recorder.extended_at = calls.begin("push", 1), math.inf
+
+    def timeouts():
+        yield from (False, False)
+        operation.fail(ServerError("refused at last"))
+        yield True
+
+    monkeypatch.setattr(operation.handle, "join", Mock(side_effect=timeouts()))
+    calls.leave_behind(operation.handle)
+    with pytest.raises(ServerError, match="refused at last"):
+        calls.flush()
+
+
+def test_a_call_is_given_up_if_ctrl_c_keeps_its_handle_from_the_caller():
+    handle = Mock()
+
+    def start():
+        signal.raise_signal(signal.SIGINT)
+        return handle
+
+    with pytest.raises(KeyboardInterrupt):
+        lending(start)
+    handle.give_up.assert_called_once()

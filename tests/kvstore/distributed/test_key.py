@@ -14,9 +14,10 @@ import pytest
 from kvstore.compression.codec import Context
 from kvstore.compression.codecs.eden import Eden
 from kvstore.compression.copies import encode_difference
-from kvstore.distributed.destination import Destination, avoid_overlap
+from kvstore.distributed.destination import Destination, NoDestination, avoid_overlap
 from kvstore.distributed.key import DistKey, collect
 from kvstore.distributed.receiver import HeldCopy
+from kvstore.distributed.startup.broadcast import OwnValue
 from kvstore.errors import KVStoreError, PayloadError, ProtocolError
 from kvstore.local.store import LocalStore
 from kvstore.network.messages import ChunkEntry, ValueEntry
@@ -322,3 +323,20 @@ def test_only_waiting_counts_as_waiting(make_job: Any) -> None:
     assert store.stats()["total"]["wait_seconds"] == before
     handle.wait()
     assert store.stats()["total"]["wait_seconds"] > before
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [({"codec": "eden"}, "was requested uncompressed"), ({"digest": "other"}, "a digest that was not requested")],
+)
+def test_a_broadcast_value_in_a_form_that_was_not_requested_is_refused(fields, text):
+    key = make_key((64,))
+    receiver = OwnValue(key, FIRST, ["own"])
+    with pytest.raises(ProtocolError, match=text):
+        receiver.fill(ValueEntry(receiver.ask(key.pull_entry(0)), 1, **fields), b"", np.empty(256, np.uint8))
+
+
+def test_a_pull_that_only_waits_takes_no_memory_when_pushed_arrays_overlap():
+    destination = NoDestination(make_key())
+    avoid_overlap([destination], [FIRST, FIRST])
+    assert destination.chunk(0).size == 0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,8 +16,9 @@ from kvstore.config import Config, read_config
 from kvstore.distributed.calls import Budget
 from kvstore.distributed.operation import Operation, Request
 from kvstore.distributed.worker import WorkerStateMachine, WorkerThread
-from kvstore.errors import ClosedError, JoinError, MismatchError, OperationTimeoutError, PeerLostError
+from kvstore.errors import AddressError, ClosedError, JoinError, MismatchError, OperationTimeoutError, PeerLostError
 from kvstore.network.messages import Barrier, Failed, Gone, Roster, Start
+from kvstore.network.tunnel.client import LinkStatus
 from kvstore.network.zmq import ZmqTransport
 from kvstore.runtime.member import Member
 from kvstore.runtime.state_machine import SCHEDULER, server_address
@@ -128,3 +131,37 @@ def test_budget_waits_for_room_and_lets_one_large_pass() -> None:
     waiting.join()
     assert budget.try_take(40)
     assert not budget.try_take(1)
+
+
+def unstarted(**settings):
+    return WorkerThread(Config(root_uri="127.0.0.1", root_port=9, num_workers=1, num_servers=1, **settings))
+
+
+def test_an_error_that_ends_the_thread_reaches_its_callers(monkeypatch):
+    thread, errors = unstarted(), []
+    monkeypatch.setattr(thread, "open", Mock(side_effect=AddressError("no port is free")))
+    with pytest.raises(AddressError, match="no port is free") as caught:
+        thread.start()
+    thread.post(lambda now: [], errors.append)
+    assert errors == [caught.value]
+
+
+def test_joining_ends_with_the_gateways_problem_if_the_thread_hangs(monkeypatch):
+    thread = unstarted(gateway=True)
+    thread.check_links(Mock(link=lambda name: LinkStatus(problem="its gateway: no response")))
+    monkeypatch.setattr(thread, "open", Mock())
+    monkeypatch.setattr(thread, "_serve", lambda transport: thread._stop.wait(30))
+    monkeypatch.setattr("kvstore.runtime.thread.SAY_EVERY", 0)
+    monkeypatch.setattr("kvstore.runtime.thread.time", Mock(monotonic=Mock(side_effect=itertools.count(0, 100))))
+    with pytest.raises(JoinError, match="could not join the job: cannot reach the scheduler at its gateway"):
+        thread.start()
+
+
+def test_a_closed_gateway_port_of_a_server_is_reported_once(caplog):
+    thread = unstarted()
+    thread.state_machine = started()
+    links = {SCHEDULER: LinkStatus(True), server_address(0): LinkStatus(True, problem="port 9200: no response")}
+    for _ in range(2):
+        thread.check_links(Mock(link=links.get))
+    (warning,) = caplog.messages
+    assert f"only one connection to {server_address(0)}" in warning and "port 9200: no response" in warning

@@ -9,9 +9,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvstore.errors import ConfigError
-from kvstore.network.messages.gossip import Fetch, Finish, Gather, Model, ModelEntry, Ready
+from kvstore.config import Config
+from kvstore.errors import ConfigError, ProtocolError
+from kvstore.gossip.final import FinalModel
+from kvstore.gossip.model import Call, LocalModel, Schema
+from kvstore.gossip.peers import Peers
+from kvstore.gossip.settings import GossipSettings
+from kvstore.network.messages.gossip import Agreed, Fetch, Finish, Gather, Model, ModelEntry, Peer, Ready, Result
 from kvstore.network.wire import Wire
+from kvstore.runtime.handle import Handle
 from kvstore.runtime.state_machine import SCHEDULER
 from kvstore.values.dtypes import NDArray
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
@@ -205,3 +211,35 @@ def test_it_comes_over_a_bad_network_and_training_goes_on(seed: int) -> None:
     assert all((model == found[0]).all() for model in found)
     cluster.train(10)
     assert min(trainer.round for trainer in cluster.trainers) >= 10
+
+
+NEIGHBOR = Peer(1, "memory://1")
+
+
+def model_of(rank):
+    entries = {"w": ModelEntry("w", (1,), "float32")}
+    return LocalModel(rank, {"w": np.ones(1, np.float32)}, entries, Schema(entries, GossipSettings()))
+
+
+@pytest.mark.parametrize(
+    ("place", "value", "models", "text"),
+    [
+        ({"parent": NEIGHBOR}, np.float16([1]), None, "different keys, shapes or dtypes"),
+        ({"parent": NEIGHBOR, "result": Result(0, 1, "other")}, np.float32([1]), None, "a different final model"),
+        ({"children": [NEIGHBOR], "sums": True}, np.float64([np.nan]), 1, "contains NaN or infinity"),
+    ],
+)
+def test_a_wrong_model_of_a_neighbor_is_refused(place, value, models, text):
+    final = FinalModel(Config(), model_of(0), Peers())
+    final.receive_gather(Gather(attempt=1, round=0, **place), 0.0)
+    with pytest.raises(ProtocolError, match=text):
+        final.receive_model(*model_of(1).answer({"w": value}, attempt=1, round=0, models=models), 0.0)
+
+
+def test_the_answer_to_an_earlier_call_does_not_end_this_one():
+    final, handle = FinalModel(Config(), model_of(0), Peers()), Handle("final_model")
+    final.begin(Call(handle, 60.0), 2, 0.0)
+    (finish,) = final.receive_gather(Gather(attempt=1, round=0), 0.0)
+    for sequence in (1, 2):
+        final.receive_agreed(Agreed(sequence=sequence, result=finish.message.result))
+        assert handle.done() == (sequence == 2)

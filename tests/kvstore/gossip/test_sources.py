@@ -7,11 +7,13 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+import pytest
 
 from kvstore.config import Config
-from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError
+from kvstore.errors import ArrayError, KeyNotInitializedError, KVStoreError, NonFiniteError, ProtocolError
 from kvstore.gossip.model import Call, LocalModel, Schema
 from kvstore.gossip.peers import Peers
+from kvstore.gossip.pieces import Incoming
 from kvstore.gossip.settings import GossipSettings
 from kvstore.gossip.sources import Sources
 from kvstore.network.messages import Message, Start
@@ -182,3 +184,19 @@ def test_a_large_model_comes_in_pieces_of_one_round_without_the_keys_that_are_sh
     for now in (1.0, 2.0 + CONFIG.timeout):
         source.sources.tick(now)
     assert not source.sources._outgoing
+
+
+@pytest.mark.parametrize(
+    ("dtype", "size", "same", "text"),
+    [
+        ("object", 8, [], "unsupported dtype 'object'"),
+        ("float32", 12, [], "received 12 bytes of a model, but expected 8 more"),
+        ("float32", 0, [], "received 0 bytes"),
+        ("float32", 0, ["w"], "omits keys that this worker does not have"),
+    ],
+)
+def test_a_malformed_piece_is_refused(dtype, size, same, text):
+    incoming, piece = Incoming(), Model(rank=0, round=0, entries=[ModelEntry("w", (2,), dtype)], same=same)
+    with pytest.raises(ProtocolError, match=text):
+        incoming.add(piece, [bytes(size)])
+        incoming.values(piece, {})

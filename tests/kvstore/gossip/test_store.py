@@ -11,10 +11,11 @@ from typing import Any, TypeVar
 import numpy as np
 import pytest
 
-from kvstore.config import REQUIRED_FOR_GOSSIP, read_config
+from kvstore.config import REQUIRED_FOR_GOSSIP, Config, read_config
 from kvstore.errors import (
     ArrayError,
     ClosedError,
+    ConfigError,
     KeyExistsError,
     KeyNotInitializedError,
     MismatchError,
@@ -279,3 +280,17 @@ def test_workers_that_take_identical_steps_are_reported(make_job, caplog, seeds,
 
     make_job(2).parallel(train)
     assert caplog.text.count("workers 0, 1 sent identical updates") == warnings
+
+
+def test_a_trace_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="gossip jobs write no trace"):
+        GossipStore(Config(trace=str(tmp_path / "trace.json")), read_gossip_settings({}))
+
+
+def test_the_loss_of_a_round_is_logged(make_job):
+    def work(kv):
+        kv.init("w", np.zeros(4, np.float32))
+        kv.pushpull("w", np.ones(4, np.float32), loss=kv.rank + 0.5)
+        return kv.metrics()["loss"]
+
+    assert make_job().parallel(work) == [0.5, 1.5]

@@ -7,11 +7,12 @@ import pytest
 
 from kvstore.errors import ClosedError, MismatchError, OperationTimeoutError, ProtocolError
 from kvstore.gossip.worker import GossipWorker
-from kvstore.network.messages import Pull, SetCompression
+from kvstore.network.messages import Failed, Pull, SetCompression
 from kvstore.network.messages.gossip import Ready
 from kvstore.runtime.handle import Handle
 from kvstore.runtime.member import MemberState
 from kvstore.runtime.state_machine import SCHEDULER
+from kvstore.shared_types import Failure
 from tests.server.gossip.clusters.cluster import GossipCluster, Trainer
 
 
@@ -94,3 +95,10 @@ def test_a_model_with_whole_numbers_keeps_them() -> None:
     cluster.train(4)
     assert [trainer.model["n"].tolist() for trainer in cluster.trainers] == [[0] * 3, [1] * 3]
     assert [trainer.model["w"].tolist() for trainer in cluster.trainers] == [[0.5] * 8] * 2
+
+
+def test_a_peers_refusal_is_not_answered():
+    cluster = GossipCluster(2)
+    cluster.train(1)
+    refusal = Failed(failure=Failure.of(ProtocolError("malformed")), sequence=0)
+    assert cluster.trainers[0].machine.receive("peer", refusal, (), 0.0) == []

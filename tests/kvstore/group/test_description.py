@@ -22,3 +22,8 @@ def test_a_later_format_is_refused_and_an_earlier_checkpoint_has_none():
     assert decode("") == {}
     with pytest.raises(CheckpointError, match="upgrade gradkv"):
         decode(FORMAT_1.replace('"format":1', '"format":2'))
+
+
+def test_only_the_first_differences_are_listed():
+    own, other = (Part(settings=dict.fromkeys("abcdef", value)) for value in "12")
+    assert report(Subject.DATA, "rank 1", own, "the job", other).split("; ")[4:] == ["and 2 more"]

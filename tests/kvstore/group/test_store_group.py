@@ -118,3 +118,15 @@ def test_after_a_deadline_no_collective_of_the_round_waits_for_the_late_worker(m
         late.group_at_round().all_gather("d", "second"),
     ]
     assert results == [{1: "a"}, {1: "b"}] and all(result.is_late for result in results)
+
+
+def test_a_replacement_keeps_its_own_bytes_in_a_broadcast(make_job):
+    data = random_bytes(0, 10)
+    assert replace(make_job(2, min_workers=1), 1).group.broadcast_bytes(data, "state") is data
+
+
+def test_agree_compares_a_value_of_all_ranks(make_job):
+    job = make_job(2)
+    job.parallel(lambda kv: kv.agree("epochs", "3"))
+    for error in job.errors(lambda kv: kv.agree("epochs", str(kv.rank))):
+        assert isinstance(error, MismatchError) and "epochs" in str(error)

@@ -198,3 +198,8 @@ def test_min_workers_may_be_set_before_a_launcher_has_supplied_the_number_of_wor
     assert read_config({"KVSTORE_MIN_WORKERS": "2"}, ()).min_workers == 2
     with pytest.raises(ConfigError, match="allowed: 0 to 1, the number of workers"):
         read_config({"KVSTORE_MIN_WORKERS": "2", "DMLC_NUM_WORKER": "1"}, ())
+
+
+def test_max_workers_alone_does_not_make_a_job_elastic():
+    with pytest.raises(ParameterError, match="only `gradkv launch --max-workers` starts an elastic one"):
+        read_config(JOB | {"KVSTORE_MAX_WORKERS": "4"})

@@ -24,6 +24,7 @@ class Params(msgspec.Struct, frozen=True):
     [
         {"steps": 3, "rate": 0.25, "centered": True, "limit": None},
         {"steps": "3", "rate": "0.25", "centered": "true", "limit": "null"},
+        {"steps": "3", "rate": "0.25", "centered": "true", "limit": "None"},
         {"steps": np.int64(3), "rate": np.float32(0.25), "centered": np.bool_(True)},
     ],
 )
@@ -44,6 +45,7 @@ def test_values_and_their_texts_are_the_same(settings: dict[str, object]) -> Non
         ({"steps": [1]}, "steps"),
         ({"steps": 1, "centered": 3}, "centered"),
         ({}, "steps"),
+        ({"STEPS": 1, "steps": 2}, "steps"),
     ],
 )
 def test_refusals_name_the_parameter(settings: dict[str, object], name: str) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.distributed.store import DistStore
+from kvstore.errors import NotSupportedError, ParameterError
 from kvstore.gossip.store import GossipStore
 from kvstore.local.store import LocalStore
 from kvstore.store import BaseStore, KVStore
@@ -58,3 +59,25 @@ def test_help_shows_what_a_call_does_on_every_store(store: type[BaseStore]) -> N
         assert text and "See `KVStore" not in text, name
     assert "Add this worker's values" in pydoc.render_doc(LocalStore().push)
     assert "See `KVStore" not in pydoc.render_doc(store)
+
+
+def test_a_store_without_a_job_answers_a_binding_with_nothing():
+    kv = LocalStore()
+    assert kv.checkpoints.is_newcomer is kv.checkpoints.periodic_due is False
+    assert kv.checkpoints.latest_worker_state([0]) is None
+    assert kv.take_pulled_differences("w") is None
+    assert kv.participation.catch_up({}) is None
+    assert kv.group.transfer(None, {}, [0], "state") == {}
+
+
+def test_a_subclass_need_not_support_rows():
+    class Dense(LocalStore):
+        row_sparse_pull = KVStore.row_sparse_pull
+
+    with pytest.raises(NotSupportedError, match="row_sparse_pull is not supported"):
+        Dense().row_sparse_pull("w", row_ids=[0])
+
+
+def test_on_change_takes_a_function():
+    with pytest.raises(ParameterError, match="a function that takes the ranks"):
+        LocalStore().on_change(None)

@@ -123,3 +123,12 @@ def test_a_guard_that_stands_still_does_not_hold_up_its_launcher(monkeypatch: py
     process.send_signal(signal.SIGSTOP)
     watching.dismiss()
     assert process.returncode == -signal.SIGKILL
+
+
+def test_without_proc_groups_are_ended_and_one_that_outlasts_the_limit_is_returned(job, tmp_path, monkeypatch):
+    with start(STUBBORN, job) as child, monkeypatch.context() as patch:
+        patch.setattr(guard, "_PROC", tmp_path)
+        patch.setattr(guard, "_LIMIT", 0.0)
+        outlasting = guard.end(job, [child.pid], patience=0.0)
+        left = guard.end(job, [child.pid], patience=60.0, pause=lambda _: child.wait(30), hurries=lambda: True)
+    assert (outlasting, left, child.returncode) == ({-child.pid}, set(), -signal.SIGKILL)

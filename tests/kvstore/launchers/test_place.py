@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from kvstore.config import Config
 from kvstore.errors import ConfigError
 from kvstore.launchers.adapters import find_adapter
-from kvstore.launchers.place import Place
+from kvstore.launchers.place import Place, scheduler_address
 from kvstore.launchers.slurm import first_host
 
 TORCHRUN = {
@@ -63,3 +64,9 @@ def test_first_host(hosts: str, first: str) -> None:
 def test_refusals(environment: dict[str, str], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         find_adapter(environment)
+
+
+def test_a_machine_whose_name_is_loopback_to_itself_uses_its_outward_address(monkeypatch):
+    monkeypatch.setattr("kvstore.launchers.place.resolve", lambda *_: "127.0.1.1")
+    monkeypatch.setattr("kvstore.launchers.place.outward_host", lambda _: "192.0.2.7")
+    assert scheduler_address(Place(0, 2, 0, 0, 2, "gpu07"), Config()) == "192.0.2.7"

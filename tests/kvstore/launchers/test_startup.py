@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import socket
+import subprocess
+import sys
 from collections import Counter
 from unittest.mock import Mock, call
 
@@ -12,9 +14,11 @@ import pytest
 
 from kvstore.config import Config
 from kvstore.errors import CheckpointError, JoinError
-from kvstore.launchers import startup, torchrun
+from kvstore.launchers import startup, supervised, torchrun
 from kvstore.launchers.adapters import find_adapter
 from kvstore.launchers.place import SHARED
+from kvstore.launchers.process_group import ProcessGroup
+from kvstore.launchers.shared_directory import marked
 from kvstore.launchers.startup import launched_job
 from kvstore.launchers.supervised import Share, Supervised
 
@@ -134,3 +138,36 @@ def test_only_a_worker_that_finished_training_outwaits_the_others(unfinished, ot
     supervised = Mock(**{"wait.return_value": others_leave})
     startup._finish(supervised, failed=False)
     assert supervised.mock_calls[-1] == last_call
+
+
+def test_a_rank_0_that_publishes_no_job_is_named(store, monkeypatch):
+    store.get = Mock(side_effect=RuntimeError("wait timeout"))
+    with pytest.raises(JoinError, match="rank 0 did not start a scheduler within 5 s"):
+        find_adapter(of_torchrun(1)).find_job(Config(), {}, 5.0)
+    monkeypatch.setitem(sys.modules, "torch.distributed", Mock(get_rank=lambda: 1))
+    rendezvous = Mock(values=lambda ranks, _: [("node", "127.0.0.1")] * len(ranks), missing=lambda names, _: names)
+    with pytest.raises(JoinError, match="the first worker started no scheduler within 5 s"):
+        ProcessGroup(rendezvous, [0, 1], 5.0).find_job(Config(), {}, 5.0)
+
+
+def test_a_silent_store_of_torchrun_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "torch.distributed", Mock(rendezvous=Mock(side_effect=RuntimeError("timed out"))))
+    monkeypatch.setattr(torchrun, "_STORE", [])
+    with pytest.raises(JoinError, match=r"MASTER_PORT did not respond within 5 s .*timed out"):
+        find_adapter(of_torchrun(1)).find_job(Config(), {}, 5.0)
+
+
+def test_a_checkpoint_directory_that_cannot_be_marked_is_refused(tmp_path):
+    job = {"snapshot_dir": str(tmp_path / "removed"), "job": "j", "resume": ""}
+    with pytest.raises(CheckpointError, match="removed is not writable"), marked(job):
+        pass
+
+
+def test_a_supervisor_that_hangs_is_killed(monkeypatch):
+    process = Mock(poll=lambda: None, wait=Mock(side_effect=subprocess.TimeoutExpired("supervisor", 0)))
+    monkeypatch.setattr(subprocess, "Popen", Mock(return_value=process))
+    monkeypatch.setattr(supervised, "guard", Mock())
+    monkeypatch.setattr("multiprocessing.connection.Connection.poll", lambda *_: False)
+    with pytest.raises(JoinError, match="did not respond within 5 s"):
+        Supervised({}, Share(True, ()), 5.0)
+    process.kill.assert_called_once()

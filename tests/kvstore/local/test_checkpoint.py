@@ -190,3 +190,12 @@ def test_keys_that_differ_or_are_missing_are_named(tmp_path: Path) -> None:
         other = LocalStore("local")
         other.set_optimizer("adam", **ADAM)
         other.load_optimizer_states(tmp_path / "states")
+
+
+def test_codec_state_of_an_unknown_device_is_refused(tmp_path):
+    trained(1).save(tmp_path / "all")
+    checkpoint = read_checkpoint(tmp_path / "all")
+    checkpoint.arrays["w"]["codec/first/momentum"] = full(0)
+    write_checkpoint(tmp_path / "all", checkpoint)
+    with pytest.raises(CheckpointError, match="unknown entry 'codec/first/momentum'"):
+        trained(0).load(tmp_path / "all")

@@ -180,3 +180,16 @@ def test_a_resumed_job_has_the_progress_that_the_fragments_had_not_sent(make_job
     trainers = resumed.parallel(lambda store: Trainer(store, clock))
     assert trainers[0].local.steps > SPLIT_AT
     assert_no_progress_is_lost(resumed.parallel(lambda store: trainers[store.rank].finish(8 * EVERY)), 8 * EVERY)
+
+
+def test_an_array_that_is_added_after_the_split_gets_the_fragment_of_its_name(make_job, clock):
+    def work(store):
+        trainer = Trainer(store, clock).train(SPLIT_AT + 2 * EVERY)
+        phases = {name: steps[-1] % EVERY for name, steps in trainer.written.items()}
+        trainer.local.rebind({"a": trainer.weights["a"]})
+        trainer.local.rebind(trainer.weights)
+        trainer.train(SPLIT_AT + 4 * EVERY)
+        assert {name: steps[-1] % EVERY for name, steps in trainer.written.items()} == phases
+        assert len(set(phases.values())) == 3
+
+    make_job(2).parallel(work)

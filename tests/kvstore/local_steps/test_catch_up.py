@@ -224,3 +224,9 @@ def test_wrong_deadline_is_refused(settings):
 def test_deadline_must_be_equal_on_all_ranks(make_job):
     errors = make_job(2).errors(lambda store: Trainer(store, round_deadline=store.rank or None))
     assert all(isinstance(error, MismatchError) and "round_deadline" in str(error) for error in errors)
+
+
+def test_a_late_worker_that_finishes_follows_those_that_have_trained_on(make_job):
+    first, late = make_job(2).parallel(lambda store: Trainer(store, delay=3, round_deadline=0.05))
+    first.finish(5).finish(10)
+    assert_same_end([first, late.finish(5)], 10)

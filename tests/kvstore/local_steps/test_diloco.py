@@ -251,7 +251,7 @@ class FailingStore(LocalStore):
 ABORTED = NonFiniteError("NaN on another rank", round=2)
 
 
-@pytest.mark.parametrize(("delay", "fragments"), [(0, 1), (2, 1), (2, 2)])
+@pytest.mark.parametrize(("delay", "fragments"), [(0, 1), (2, 1), (2, 2), (3, 1)])
 @pytest.mark.parametrize("error", [ABORTED, OperationTimeoutError("late"), KeyboardInterrupt()], ids=repr)
 def test_after_an_error_each_step_counts_once(error: BaseException, delay: int, fragments: int) -> None:
     """A worker alone, with plain averaging, always goes on from its own values. All ranks begin equally many rounds."""
@@ -427,3 +427,45 @@ def test_rebind_with_a_round_in_flight_and_a_fragment_left_empty(make_job):
         return {name: array.tolist() for name, array in weights.items()}
 
     assert make_job(2, 1).parallel(train) == [{"a": [12.0] * 2, "new": [105.0] * 3}] * 2
+
+
+@pytest.mark.parametrize("call", ["step", "finish"])
+def test_a_state_without_its_store_continues_from_the_workers_arrays(call):
+    settings = {"sync_every": 2, "outer_lr": 0.5, "outer_momentum": 0, "compression_params": None}
+    earlier = kvstore.LocalSteps(LocalStore(), {"w": np.full(1, 8, "f4")}, **settings)
+    weights = earlier.step(earlier.start)
+    local = kvstore.LocalSteps(LocalStore(), {"w": np.zeros(1, "f4")}, **settings)
+    local.load_state_dict(earlier.state_dict())
+    assert getattr(local, call)(weights)["w"] == local.kvstore.pull("w") == 8
+
+
+def test_weights_that_are_restored_with_a_state_still_count_as_progress():
+    weights = {"w": np.zeros(1, "f4")}
+    local = kvstore.LocalSteps(LocalStore(), weights, 2, outer_lr=0.5, outer_momentum=0, compression_params=None)
+    weights["w"] += 8
+    local.step(weights)
+    local.load_state_dict(local.state_dict())
+    local.set_weights(weights)
+    assert local.step(weights)["w"] == 4
+
+
+def test_the_delay_can_be_read_and_set_to_what_it_is():
+    assert kvstore.LocalSteps(LocalStore("device"), start(), 4, delay=2).delay == 2
+    local = kvstore.LocalSteps(LocalStore("device"), start(), "auto", delay=0)
+    local.delay = 0
+    with pytest.raises(ParameterError, match="delay"):
+        local.delay = 1
+
+
+def test_the_name_of_a_store_is_not_a_store():
+    with pytest.raises(ConfigError, match=r"requires a synchronous store .* got 'str'"):
+        kvstore.LocalSteps("dist_sync", start())
+
+
+@pytest.mark.slow
+def test_a_delayed_round_does_not_write_to_immutable_arrays():
+    jnp = pytest.importorskip("jax.numpy")
+    zeros, moved = ({"w": jnp.asarray(np.full(1, value, "f4"))} for value in (0, 8))
+    local = kvstore.LocalSteps(LocalStore(), zeros, 2, delay=1, outer_lr=0.5, outer_momentum=0, compression_params=None)
+    assert [local.step(moved)["w"].tolist() for _ in range(3)] == [[8], [8], [4]]
+    assert moved["w"].tolist() == [8]

@@ -164,3 +164,8 @@ def test_a_wrong_factor_is_refused(factor):
 def test_all_workers_must_have_the_same_factor(make_job):
     errors = make_job(2, 1).errors(lambda kv: kvstore.LocalSteps(kv, {"w": np.zeros(1)}, outlier_factor=5 + kv.rank))
     assert all(isinstance(error, MismatchError) and "outlier_factor" in str(error) for error in errors)
+
+
+def test_no_worker_is_left_out_under_a_codec_that_sends_increments(make_job):
+    results = train(make_job, 3, faulty([2], 1e6), compression_params=TOP_K | {"type": "ef21"})
+    assert [times for _, times in results] == [0, 0, 0]

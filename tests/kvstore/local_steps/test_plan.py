@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore.local_steps.sampling import plan
-from kvstore.local_steps.sampling.ledger import Ledger
+from kvstore.local_steps.sampling.ledger import MAX_WORKERS, Ledger
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.plan import Planner, Report
 from kvstore.local_steps.sampling.progress import Plan
@@ -124,6 +125,14 @@ def test_with_balance_the_job_ends_only_when_a_round_has_counted_all_samples(see
     assert job.counted.total() < 6000 + 3 * EVERY * 8 * 3 and job.progress[-1] > 0.98 * 6000
 
 
+@pytest.mark.parametrize(("size", "prefetch"), [(400, 64), (1024, 64), (2000, 256)])
+def test_prefetching_many_rounds_ahead_does_not_lengthen_the_job(size, prefetch):
+    job = Job(size, {0: 1}, epochs=2, delay=3, prefetch=prefetch)
+    job.run(lambda: 1 in job.readers or job.join(1, 1))
+    assert len(job.counted) == size and min(job.counted.values()) == 2
+    assert job.counted.total() <= 2 * size + 4 * EVERY
+
+
 def test_a_partial_epoch_covers_the_whole_ones():
     job = Job(2000, {0: 4, 1: 8}, epochs=1.5).run()
     assert len(job.counted) == 2000 and 3000 <= job.counted.total() < 3000 + 12
@@ -155,3 +164,19 @@ def test_format_2_of_the_saved_state_is_read():
     piggyback.load_state(f'{{"format":2,"ledger":{ledger}}}')
     assert piggyback.reader.ledger.plan == Plan(5, 3, 7, 8, 9, 6, Plan(0, 0, 9, 8, 9, 4))
     assert piggyback.state(False).startswith(f'{{"format":2,"ledger":{ledger}')
+
+
+def test_progress_is_constant_outside_of_a_plan():
+    assert [Plan(4, 10, 6, 20, 6, 5).samples_at(step) for step in range(3, 8)] == [10, 10, 15, 20, 20]
+
+
+def test_more_workers_than_the_ledger_has_shards_for_are_refused():
+    with pytest.raises(kvstore.ParameterError, match=f"at most {MAX_WORKERS} replicas"):
+        LedgerPiggyback(Mock(num_workers=MAX_WORKERS + 1), 10**6, 0, Schedule(Timing(10), 0, 1, 0.0))
+
+
+def test_after_an_aborted_round_a_worker_reads_all_its_shards_again():
+    piggyback = LedgerPiggyback(kvstore.create("device"), 8, 0, Schedule(Timing(10), 0, 1, 0.0))
+    piggyback.before_round()
+    piggyback.after_abort()
+    assert sorted(map(piggyback.reader.index, range(8))) == list(range(8))

@@ -129,3 +129,10 @@ def test_a_codecs_noise_is_not_taken_for_disagreement(make_job):
 def test_error_feedback_is_refused():
     with pytest.raises(kvstore.ParameterError, match=r"topk.*scaled merge"):
         first_step(outer_merge="scaled", compression_params={"type": "topk"})
+
+
+def test_a_chunk_that_changes_only_outside_of_its_whole_rows_is_unchanged():
+    step = np.zeros(16 * 16 + 1)
+    step[-1] = 2
+    scaled_merge(step, (32, 16), 0, 2, [2, 2])
+    assert step.tolist() == [0] * 256 + [2]

@@ -1,9 +1,11 @@
 """A transport's links: slow and silent ones, those through a gateway, and what is said of unreachable ones."""
 
 import contextlib
+import errno
 import socket
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -130,3 +132,9 @@ def test_a_gateway_port_that_is_in_use_is_named(stack):
     server = stack.enter_context(contextlib.closing(ZmqTransport(Config(gateway_port=str(taken)))))
     with pytest.raises(AddressError, match=f"KVSTORE_GATEWAY_PORT={taken}: in use"):
         server.offer_gateway(server.bind("tcp://127.0.0.1:0"))
+
+
+def test_a_lack_of_descriptors_is_not_reported_as_a_gateway_port_in_use(stack, monkeypatch):
+    monkeypatch.setattr(socket, "create_server", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+    with pytest.raises(OSError, match="Too many open files"):
+        Pair(stack)

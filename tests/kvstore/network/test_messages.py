@@ -126,3 +126,8 @@ def test_a_timeout_of_nan_is_refused_because_it_would_never_pass(name: str) -> N
 def test_every_message_with_a_timeout_is_in_the_test_above() -> None:
     with_timeout = {cls.__name__ for cls in TYPES if "timeout" in getattr(cls, "__struct_fields__", ())}
     assert with_timeout == set(TIMED)
+
+
+def test_a_position_has_a_round_for_each_key():
+    with pytest.raises(msgspec.ValidationError, match="2 keys, but 1 rounds"):
+        msgspec.convert([1, 1, ["a", "b"], [1]], Position)

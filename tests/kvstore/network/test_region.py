@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -198,3 +199,11 @@ def test_no_region_where_addresses_are_limited(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(resource, "getrlimit", lambda what: (1 << 40, resource.RLIM_INFINITY))
     with pytest.raises(OSError, match="ulimit -v"):
         Region(SLOT)
+
+
+def test_a_region_that_cannot_be_allocated_leaves_no_file_open(monkeypatch):
+    monkeypatch.setattr(os, "ftruncate", resize := Mock(side_effect=OSError("File too large")))
+    monkeypatch.setattr(os, "close", close := Mock(wraps=os.close))
+    with pytest.raises(OSError, match="File too large"):
+        Region(SLOT)
+    close.assert_any_call(resize.call_args.args[0])

@@ -260,3 +260,8 @@ def test_a_connection_can_be_opened_anew_again_and_again(link: Link) -> None:
         assert server.transport.send(sender, [HEADER, LARGE])
         until(lambda: bool(worker.arrived), server, worker)
         assert worker.take() == ("server", [HEADER, LARGE])
+
+
+def test_accepting_what_was_never_offered_is_passed_on_to_be_refused(link):
+    frames = [msgspec.msgpack.encode(["Accept", 1])]
+    assert exchanged(*link(TransportName.TCP), frames)[1] == frames

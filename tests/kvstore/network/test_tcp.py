@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -85,3 +87,26 @@ def test_a_connection_to_a_far_machine_asks_for_bbr(monkeypatch: pytest.MonkeyPa
         connection.setsockopt(*congestion, b"reno")
         tcp.tune(connection.fileno())
         assert connection.getsockopt(*congestion, 16).rstrip(b"\0") == (b"bbr" if is_allowed else b"reno")
+
+
+@pytest.mark.parametrize(("has_tcp_info", "tried"), [(True, [tcp.BUFFER, b"cubic", b"reno"]), (False, [])])
+def test_tuning_uses_what_the_system_allows(monkeypatch, has_tcp_info, tried):
+    monkeypatch.setattr(tcp, "HAS_TCP_INFO", has_tcp_info)
+    monkeypatch.setattr(tcp, "NEAR", 10.0)
+    monkeypatch.setattr(tcp, "uses_bbr", lambda _: True)
+    with socket.create_server((OTHER_HOST, 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        monkeypatch.setattr(socket.socket, "setsockopt", set_option := Mock(side_effect=[None, PermissionError, None]))
+        tcp.tune(connection.fileno())
+    assert [call.args[-1] for call in set_option.call_args_list] == tried
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (socket.gaierror(), "the name does not resolve"),
+        (TimeoutError(), "no response"),
+        (OSError(errno.EHOSTUNREACH, ""), "no route to this address"),
+    ],
+)
+def test_a_failed_connection_is_explained(error, text):
+    assert tcp.likely_cause(error).startswith(text)

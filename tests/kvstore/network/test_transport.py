@@ -168,3 +168,12 @@ def test_a_dropped_connection_takes_its_queue_along(
     paced.reconnect("other")
     pump(clock, paced, 1005.0)
     assert other.receive(0.0) == []
+
+
+def test_connecting_to_another_peer_does_not_hurry_what_is_queued(ends):
+    clock, paced, other = ends
+    paced.send("other", [b"x" * 100])
+    paced.connect("third", "memory://third")
+    assert other.receive(0.0) == []
+    pump(clock, paced, 1001.0)
+    assert [frames for _, frames in other.receive(0.0)] == [[b"x" * 100]]

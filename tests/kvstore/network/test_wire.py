@@ -168,3 +168,8 @@ def test_damaged_messages_give_a_message_or_a_protocol_error(data: st.DataObject
         except ProtocolError:
             continue
         assert isinstance(message, (Push, Ack, *WITHOUT_JOB))
+
+
+def test_a_header_that_the_receiver_would_refuse_is_not_sent():
+    with pytest.raises(ProtocolError, match=r"Push needs \d+ bytes, but the limit is 16"):
+        Wire("job", Limits(header=16)).encode(PUSH)

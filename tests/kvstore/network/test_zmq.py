@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -372,3 +373,17 @@ def test_a_frame_one_byte_too_long_ends_its_connection_and_is_not_stored(make: M
         while not worker.broken():
             assert len(server.receive(0.0)) == 0 and time.monotonic() < end
             worker.receive(0.01)
+
+
+def test_a_failure_of_zeromq_is_not_taken_for_an_unreachable_peer(make, monkeypatch):
+    _, worker = pair(make)
+    with monkeypatch.context() as patch, pytest.raises(zmq.ZMQError, match="non-socket"):
+        patch.setattr(worker, "_dealers", {"server-0": Mock(send=Mock(side_effect=zmq.ZMQError(zmq.ENOTSOCK)))})
+        worker.send("server-0", [b"header"])
+
+
+def test_a_message_that_vanishes_after_the_poll_is_no_error(make):
+    server, arrived = make(), []
+    server.bind("tcp://127.0.0.1:0")
+    server._drain(server._router, arrived)
+    assert arrived == []

@@ -167,3 +167,22 @@ def test_demo_passes_its_options_on_and_writes_results_json(tmp_path, monkeypatc
         "seed": 0, "seeds": 1,
     }  # fmt: skip
     assert CliRunner().invoke(cli, ["demo", "-n", "0"]).exit_code == 2
+
+
+def test_its_own_sum_of_payloads_is_used(register):
+    class Counting(Steps):
+        def accumulate(self, payloads, out, contexts):
+            out += len(payloads)
+
+    register(Counting)
+    codec, out = registry.codec_named("steps"), np.zeros(1, np.float32)
+    codec.add_all([codec.open(Payload(b"\0", {"step": 1.0}), Context("w", 1))] * 3, out)
+    assert out == 3
+
+
+@pytest.mark.slow
+def test_the_earlier_module_of_torch_states_has_its_functions():
+    pytest.importorskip("torch")
+    states = importlib.import_module("kvstore.bindings.torch.states")
+    for name in ("broadcast_optimizer_state", "broadcast_parameters", "load_states", "save_states"):
+        assert getattr(states, name).__name__ == name

@@ -70,3 +70,16 @@ def test_ctrl_c_is_kept_while_a_call_that_has_ended_is_looked_at() -> None:
         signal.raise_signal(signal.SIGINT)
         results.append(handle.wait())
     assert results == [1]
+
+
+def test_an_error_that_cannot_be_copied_keeps_its_type_and_attributes():
+    class DeviceError(Exception):
+        def __init__(self, *, device):
+            super().__init__(f"device {device} has failed")
+            self.device = device
+
+    handle = Handle("push")
+    handle.fail(DeviceError(device=3))
+    with pytest.raises(DeviceError, match="device 3 has failed") as caught:
+        handle.wait()
+    assert caught.value.device == 3

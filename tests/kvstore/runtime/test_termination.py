@@ -3,8 +3,11 @@
 import signal
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
+
+from kvstore.runtime import data_loaders
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +68,21 @@ terminate(); saving.wait(); watch.close(); print("goes on", signal.getsignal(sig
         "termination.Watch(save).close(); print(signal.getsignal(15).name, signal.set_wakeup_fd(-1))",
         0, "SIG_DFL -1\n",
     ),
+    "it dies even if the save fails": (
+        """
+import logging; logging.basicConfig(stream=sys.stdout, format="%(message)s")
+termination.Watch(lambda stop: 1 / 0); terminate(); threading.Event().wait()
+""",
+        KILLED, "no checkpoint was written on SIGTERM: division by zero\n",
+    ),
+    "an event loop keeps its descriptor, and our handler is fatal if it is put back after close": (
+        """
+_, wakeup = os.pipe(); os.set_blocking(wakeup, False); signal.set_wakeup_fd(wakeup)
+watch = termination.Watch(save); ours = signal.signal(signal.SIGTERM, lambda *_: None); watch.close()
+print(signal.set_wakeup_fd(-1) == wakeup, flush=True); signal.signal(signal.SIGTERM, ours); terminate()
+""",
+        KILLED, "True\n",
+    ),
     "a forked child dies at once, and alone": (
         """
 import warnings; warnings.simplefilter("ignore")
@@ -103,3 +121,10 @@ multiprocessing.get_context("fork").Process(target=load, daemon=True).start(); t
 def test_sigterm(program, code, output):
     done = subprocess.run([sys.executable, "-c", START + program], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout, done.stderr) == (code, output, "")
+
+
+def test_other_signals_do_not_end_a_loaders_worker(monkeypatch):
+    system = Mock(read=Mock(side_effect=[bytes([signal.SIGALRM]), bytes([signal.SIGTERM])]))
+    monkeypatch.setattr(data_loaders, "os", system)
+    data_loaders._end_after_sigterm(0, 0, 0.0)
+    assert [name for name, *_ in system.mock_calls] == ["read", "read", "getppid", "_exit"]

@@ -67,3 +67,15 @@ def test_a_trace_keeps_steps_until_it_is_written(tmp_path: Path) -> None:
 def test_a_file_that_cannot_be_written_is_reported_at_once(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"KVSTORE_TRACE: cannot write .*: No such file or directory"):
         Trace(str(tmp_path / "missing" / "job.json"))
+
+
+def test_a_full_buffer_and_a_failed_write_are_only_logged(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr("kvstore.runtime.trace.MOST", 2)
+    (tmp_path / "removed").mkdir()
+    trace = Trace(str(tmp_path / "removed/trace.json"))
+    (tmp_path / "removed").rename(tmp_path / "elsewhere")
+    for number in (1, 2, 3):
+        trace.add(ENCODE, "w", number)
+    trace.write("job", Role.WORKER, 0)
+    full, failed = caplog.messages
+    assert full.endswith("the trace ends at round 2") and failed.startswith("cannot write the trace")

@@ -328,3 +328,10 @@ def test_an_out_of_another_type_has_to_be_made_again() -> None:
     """A converted copy would be filled in its place."""
     with pytest.raises(ArrayError, match=r"allocate it with dtype float32$"):
         check_outs([("w", [np.zeros(2)])], {"w": Template((2,), np.dtype(np.float32))})
+
+
+def test_a_foreign_array_on_a_gpu_asks_for_cupy(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cupy", None)
+    monkeypatch.setattr(DlpackOnly, "__dlpack_device__", lambda _: (2, 0))
+    with pytest.raises(ArrayError, match=r"^a DlpackOnly on a CUDA device requires CuPy"):
+        host_view(DlpackOnly(BASE), "w")

@@ -8,8 +8,10 @@ import pytest
 import kvstore
 from kvstore.compression.registry import known_names
 from kvstore.errors import ArrayError, NonFiniteError, OperationTimeoutError
+from kvstore.group.fingerprints import FirstPushes
 from tests.cases.garbage import flat_memory
 from tests.compression.conftest import cuda_files_on_host, cupy_or_skip
+from tests.kvstore.values.rows.tables import counting
 from tests.simulator import pretend_cupy
 
 __all__ = ["cuda_files_on_host"]
@@ -200,3 +202,30 @@ def test_a_pull_into_a_foreign_array_writes_or_raises():
     assert kv.pull("w", out=Foreign(device_type=1)).memory.tolist() == [1] * 4
     with pytest.raises(ArrayError, match=r"cannot be written in place.*from_dlpack"):
         kv.pull("w", out=Foreign(device_type=2))
+
+
+def pull_row_1(out):
+    kv = kvstore.create("device")
+    kv.init("t", counting())
+    return kv.row_sparse_pull("t", out=out, row_ids=[1])
+
+
+def test_rows_are_pulled_into_an_array_on_another_device(put):
+    assert pull_row_1(put(np.ones((6, 2), np.float32), 1)).get()[:, 1].tolist() == [1, 10, 1, 1, 1, 1]
+
+
+@pytest.mark.gpu
+def test_rows_are_pulled_into_a_tensor_on_a_gpu():
+    torch = pytest.importorskip("torch")
+    if not torch.cuda.is_available():
+        pytest.skip("no CUDA device")
+    assert pull_row_1(torch.ones(6, 2, device="cuda")).cpu()[:, 1].tolist() == [1, 10, 1, 1, 1, 1]
+
+
+@pytest.mark.parametrize("put", ["pretend"], indirect=True)
+def test_only_gradients_on_the_first_device_are_fingerprinted(put):
+    found, noise = [], np.random.default_rng(0).standard_normal(10_000, np.float32)
+    watch = FirstPushes(found.append)
+    for number in range(1, 6):
+        watch.observe([("first", number, put(noise, 0)), ("second", number, put(noise, 1))])
+    assert [list(fingerprints) for fingerprints in found] == [["'first'@1", "'first'@2"]]

@@ -5,6 +5,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -215,3 +216,31 @@ def test_join_keeps_the_state_until_the_training_has_finished(tmp_path, state):
     assert kept(state) == [(1, 1), (2, 1)]
     assert "rank 1 begins at 4 with [4]" in run(0)
     assert not list(state.iterdir())
+
+
+def test_a_user_without_a_home_directory_is_told_to_choose_one(monkeypatch, caplog):
+    monkeypatch.delenv("KVSTORE_STATE_DIR")
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError))
+    disk = LocalDisk("saved", "00000000", [], None)
+    disk.write(1, 0, Checkpoint())
+    assert disk.files() == [] and "no home directory. KVSTORE_STATE_DIR chooses another" in caplog.text
+    disk.remove()
+
+
+def test_a_training_that_vanishes_during_the_cleanup_is_ignored(state):
+    state.mkdir()
+    (state / "training-00000000").symlink_to("removed")
+    disk = LocalDisk("saved", "00000000", [], None)
+    disk.write(1, 0, Checkpoint())
+    assert [file.round for file in disk.files()] == [1]
+
+
+@pytest.mark.slow
+def test_a_worker_that_began_the_job_does_not_take_its_neighbors_file(start, state):
+    job = start(3, remote=[1, 2])
+    job.parallel(lambda store: train(store, 3))
+    (folder,) = state.iterdir()
+    (file,) = [file for file in worker_files_in(folder) if file.rank == 1]
+    file.path.unlink()
+    assert job.parallel(own_state) == [[0, 2], None, [2, 2]]

@@ -9,8 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from kvstore.checkpoint.format import Checkpoint, write_checkpoint
 from kvstore.checkpoint.periodic import HeldChunk, PeriodicCheckpoint, latest_whole, resume_text, write_part
-from kvstore.errors import ArrayError, CheckpointError
+from kvstore.config import Config
+from kvstore.distributed.store import DistStore
+from kvstore.errors import ArrayError, CheckpointError, ConfigError
 from tests.kvstore.conftest import wait_for_snapshot
 
 pytestmark = pytest.mark.slow
@@ -206,3 +209,23 @@ def test_a_worker_that_has_sent_its_whole_residual_has_not_lost_its_file(make_jo
         store.pushpull("w", np.ones((100, 100), np.float32))
     wait_for_snapshot(store)
     assert latest_whole(tmp_path).round == 4
+
+
+def test_a_learning_rate_that_the_script_changes_before_its_first_push_wins(make_job, saved):
+    (store,) = make_job(resume=saved).stores
+    store.init("w", np.zeros(4, np.float32))
+    for rate in (0.25, 2):
+        store.set_optimizer("sgd", learning_rate=rate, momentum=0.5)
+    assert store.pushpull("w", np.ones(4, np.float32)).tolist() == [-0.5, 0.5, 1.5, 2.5]
+
+
+def test_an_asynchronous_store_cannot_resume(saved):
+    with pytest.raises(ConfigError, match="cannot resume from a checkpoint: use 'dist_sync'"):
+        DistStore("dist_async", Config(resume=saved))
+
+
+def test_the_state_of_a_codec_that_is_no_longer_installed_does_not_prevent_resuming(make_job, saved, tmp_path):
+    own = Checkpoint({"w": {"codec/state/uninstalled/0/mean": np.ones(4, np.float32)}})
+    write_checkpoint(latest_whole(tmp_path).worker_file(0), own)
+    (store,) = make_job(resume=saved).stores
+    assert store.broadcast("w", np.zeros(4, np.float32)).tolist() == [1, 2, 3, 4]

@@ -1,19 +1,24 @@
 """Tunnels with their real relay processes, on loopback."""
 
+import asyncio
 import contextlib
+import errno
 import random
 import socket
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from kvstore.errors import KVStoreError
 from kvstore.network.tunnel import Tunnel
-from kvstore.network.tunnel.gateway import MAX_HANDSHAKES
+from kvstore.network.tunnel.gateway import MAX_HANDSHAKES, Gateway
 from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
+from kvstore.network.tunnel.pump import Pump
 from tests.kvstore.network.proxy import Proxy
 
 pytestmark = pytest.mark.slow
@@ -170,3 +175,48 @@ def test_idle_connections_do_not_keep_a_worker_out(stack):
     patient(stack, tunnel(stack).open(address, "peer")).sendall(b"hello")
     assert read(far, 5) == b"hello"
     assert idle[0].recv(1) == b""
+
+
+def test_a_relay_that_cannot_start_or_has_exited_is_named(stack, tmp_path, monkeypatch):
+    dialing = tunnel(stack)
+    dialing._process.kill()
+    dialing._process.wait()
+    assert "has exited with code -9" in dialing.status(("127.0.0.1", 0), "peer").problem
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "removed"))
+    with pytest.raises(KVStoreError, match="cannot start the process that relays data"):
+        tunnel(stack)
+
+
+def connected(stack):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return patient(stack, socket.create_connection(listener.getsockname())), patient(stack, listener.accept()[0])
+
+
+def test_a_gateway_outlasts_a_lack_of_descriptors_and_refuses_zeromq_without_a_scheduler(stack, monkeypatch):
+    near, far = connected(stack)
+    near.sendall(b"\xff")
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    outcomes = [OSError(errno.EMFILE, "Too many open files"), (far, None), BlockingIOError]
+    monkeypatch.setattr(socket.socket, "accept", Mock(side_effect=outcomes))
+
+    async def serve():
+        serving = asyncio.create_task(Gateway(SECRET, Mock()).serve(listener))
+        assert await asyncio.to_thread(near.recv, 1) == b""
+        assert not serving.done()
+
+    asyncio.run(serve())
+
+
+def test_a_malformed_frame_ends_the_stream_for_later_connections_too(stack):
+    (user, local), (peer, first), (late_peer, second) = (connected(stack) for _ in range(3))
+
+    async def run():
+        pump = Pump(local, 2 * PATIENCE)
+        pump.add(first)
+        pump._read(*pump.stream.connections)  # a spurious wakeup does not end it
+        peer.sendall(b"\xff" * 64)
+        await asyncio.wait_for(pump.closed.wait(), PATIENCE)
+        pump.add(second)
+
+    asyncio.run(run())
+    assert user.recv(1) == late_peer.recv(1) == b""

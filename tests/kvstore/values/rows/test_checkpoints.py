@@ -171,3 +171,21 @@ def test_no_step_holds_a_second_copy_of_a_table(make_job, tmp_path, monkeypatch)
         tracemalloc.stop()
     assert peak < 12.8e6 / 3
     assert np.array_equal(kv.row_sparse_pull("t", row_ids=[49_999]).values, before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("value", "keys", "expected"),
+    [(ones().to_dense(), None, [-0.6875, -0.1875, 0.75]), (ones(), ["e"], [-0.6875, 0.25, 1])],
+    ids=["as a dense key", "with its own optimizer"],
+)
+def test_a_table_of_the_stores_optimizer_resumes_with_its_momentum(make_job, tmp_path, value, keys, expected):
+    local = kvstore.create("local")
+    start(local)
+    train(local, ROUNDS[:2])
+    local.save(tmp_path / "saved")
+    (kv,) = make_job(resume=resume_text_of(SavedFile(tmp_path / "saved"))).stores
+    kv.init("e", value)
+    kv.set_optimizer("sgd", keys=keys, **SGD)
+    kv.push("e", rows(ROUNDS[2]))
+    assert column(kv.pull("e")) == expected

@@ -7,6 +7,13 @@ import pytest
 
 import kvstore
 from kvstore import ArrayError, ConfigError, NotSupportedError, ParameterError, RowSparse, SeededTable
+from kvstore.distributed.rows.parts import destination_of
+from kvstore.errors import ProtocolError, ServerError
+from kvstore.network.messages import ValueEntry
+from kvstore.optimizer.spec import OptimizerParams, make_spec
+from kvstore.optimizer.table import Table
+from kvstore.values.rows import Rows
+from tests.kvstore.distributed.checkpoint.test_checkpoint import ByNorm
 from tests.kvstore.values.rows.tables import column, counting, ones, rows
 
 pytestmark = pytest.mark.slow
@@ -35,6 +42,8 @@ def test_bad_arguments_change_nothing_of_any_key_of_the_call(kv):
     for wrong in (rows({0: 1}, (7, 2)), rows({0: 1}, (6, 2), np.float64), RowSparse([0, 1], [[1, 2]], (6, 2))):
         with pytest.raises(ArrayError, match="key 't'"):
             kv.pushpull({"good": rows({0: 2}), "t": wrong})
+    with pytest.raises(ArrayError, match=r"row_ids has the keys \['good'\]"):
+        kv.row_sparse_pull(["good", "t"], row_ids={"good": [0]})
     with pytest.raises(ArrayError, match="is sparse"):
         kv.pushpull("good", rows({0: 2}), out=ones())
     with pytest.raises(NotSupportedError, match="sparse"):
@@ -196,3 +205,29 @@ def test_torch_coo_tensors_are_row_sparse_values():
     assert column(kv.pushpull("t", torch.zeros_like(out).to_sparse())) == {}
     with pytest.raises(NotSupportedError, match=r"to_sparse\(1\)"):
         kv.push("t", out.to_sparse())
+
+
+def test_sparse_values_show_their_arguments():
+    zeros = SeededTable((2, 1), "zeros")
+    assert repr(zeros) == "SeededTable((2, 1), 'zeros', scale=1.0, seed=0)" and column(zeros.to_dense()) == [0, 0]
+    assert repr(RowSparse([1], [[2.0]], (3, 1))) == "RowSparse(indices=[1], values=[[2.0]], shape=(3, 1))"
+
+
+@pytest.mark.parametrize("shape", [3, (-1, 2), (1e6, 2)])
+def test_a_shape_consists_of_sizes(shape):
+    with pytest.raises(ArrayError, match="shape must be a tuple of integers"):
+        SeededTable(shape)
+
+
+def test_an_answer_with_too_few_rows_is_refused(make_job):
+    (kv,) = make_job().stores
+    kv.init("t", counting())
+    (pull,) = destination_of(kv._keys["t"], []).pulls(0)
+    with pytest.raises(ProtocolError, match="sent 2 elements for 6 rows of 2"):
+        pull.take(ValueEntry(pull.entry, 1), bytes(8))
+
+
+def test_a_rule_for_whole_arrays_refuses_a_part_of_a_table():
+    table = Table("t", SeededTable((4, 1)).template, parts=2)
+    with pytest.raises(ServerError, match="needs all rows of key 't' on one server"):
+        table.update(ByNorm(OptimizerParams(), make_spec("test")), Rows(np.array([0]), np.ones((1, 1), np.float32)), 1)
