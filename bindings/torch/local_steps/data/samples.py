@@ -57,6 +57,12 @@ class Samples:
         self._notice_store_load()
         return self._reader.ledger.epochs_at(self._link.steps)
 
+    @property
+    def fewest_steps_per_epoch(self) -> int:
+        """The length of an epoch if every slot had a replica like this one."""
+        ledger = self._reader.ledger
+        return ledger.size // (ledger.workers * self._replica.size * self.per_step)
+
     def indices(self) -> Iterator[int]:
         for place in self._places():
             yield self._reader.index(place)

@@ -94,6 +94,10 @@ class SharedLoader:
         else:
             batch_size = loader.batch_sampler.batch_size
             self._loader = loader_like(loader, batch_size=batch_size, sampler=_Sampler(samples.indices))
+        if self._loader.num_workers:
+            # A deeper queue would fill with later epochs, and the job would train on those before it ends this one.
+            most_batches = samples.fewest_steps_per_epoch * settings.accumulation_steps
+            self._loader.prefetch_factor = min(loader.prefetch_factor, max(most_batches // loader.num_workers, 1))
 
     @property
     def epoch(self) -> float:

@@ -91,6 +91,15 @@ def test_workers_beside_vacant_slots_follow_a_fixed_order_roughly(make_job):
         assert np.corrcoef(np.ravel(seen), range(580))[0, 1] > 0.9
 
 
+def test_a_loader_that_prefetches_whole_epochs_still_trains_for_two(make_job):
+    def work(store):
+        batches = BatchSampler(SequentialSampler(DATA), 10, drop_last=False)
+        return train(*start(DataLoader(DATA, batch_sampler=batches, num_workers=1, prefetch_factor=256), store))
+
+    (seen,) = make_job(8, max_workers=8, initial_workers=1, min_workers=1).parallel(work)
+    assert len(set(seen)) == 120 and 240 <= len(seen) <= 250
+
+
 def test_an_unshuffled_loader_is_still_shuffled_as_a_shuffled_one():
     class Subclass(BatchSampler):
         pass
