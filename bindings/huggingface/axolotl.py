@@ -8,14 +8,20 @@ from axolotl.integrations.base import BasePlugin, PluginManager
 
 from kvstore.bindings.huggingface.automatic import job_settings
 
+_DEFAULT_SEED = 42  # that of the Trainer
 
-class EpochsPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read by mypy
-    """Axolotl turns `num_epochs` into `max_steps` for one machine, with which N machines would train N times as much.
 
-    This turns the steps back into epochs, and the warm-up into a share of the run.
-    """
+class SharedDataPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read by mypy
+    def load_datasets(self, cfg: Any, preprocess: bool = False) -> None:
+        """Without a seed, Axolotl would shuffle and split the data differently on each machine. It still loads it."""
+        if cfg.seed is None:
+            cfg.seed = _DEFAULT_SEED
 
     def post_trainer_create(self, cfg: Any, trainer: Any) -> None:
+        """Turn `max_steps` back into epochs, and the warm-up into a share of the run.
+
+        Axolotl derives the steps from `num_epochs` for one machine, so N machines would train N times as much.
+        """
         args = trainer.args
         if cfg.max_steps or args.max_steps <= 0:
             return
@@ -26,4 +32,4 @@ class EpochsPlugin(BasePlugin):  # type: ignore[misc]  # Axolotl is not read by 
 
 def install() -> None:
     if job_settings()["share_data"]:
-        PluginManager.get_instance().register(f"{__name__}.{EpochsPlugin.__name__}", required=True)
+        PluginManager.get_instance().register(f"{__name__}.{SharedDataPlugin.__name__}", required=True)

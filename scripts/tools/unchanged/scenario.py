@@ -100,6 +100,9 @@ def run(tool: Tool, python: Path, folder: Path) -> str:
         closing(Machine(tool, python, folder / "other")) as other,
     ):
         try:
+            for machine in (first, other):
+                machine.start(tool.prepare)
+                _wait_for_success(machine)
             _train(tool, first, other)
             summary = _check(tool, first, other)
             other.start(tool.load)

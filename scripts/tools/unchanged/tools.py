@@ -14,12 +14,13 @@ PYTHIA, MINILM = "EleutherAI/pythia-14m", "sentence-transformers/all-MiniLM-L6-v
 
 @dataclass(frozen=True)
 class Tool:
-    """`load` is a command that opens the result, and `weights` the file that has it."""
+    """Each machine runs `prepare` first. `load` is a command that opens the result, and `weights` is its file."""
 
     packages: tuple[str, ...]
     files: Mapping[str, str]
     train: str
     load: str
+    prepare: str = "true"
     weights: str = "adapter_model.safetensors"
     python: str = "3.11"
 
@@ -43,6 +44,11 @@ _TRAINER = {
     "report_to": "none",
 }
 _LOAD_ADAPTER = """python -c 'import peft; peft.AutoPeftModelForCausalLM.from_pretrained("out")'"""
+_SAVE_AS_FLOAT32 = f"""
+from transformers import AutoModelForCausalLM, AutoTokenizer
+AutoModelForCausalLM.from_pretrained("{PYTHIA}", dtype="float32").save_pretrained("base")
+AutoTokenizer.from_pretrained("{PYTHIA}").save_pretrained("base")
+"""
 
 TOOLS = {
     "trl-sft": Tool(
@@ -68,7 +74,7 @@ TOOLS = {
         packages=("llamafactory==0.9.5", "torch==2.9.1", "torchvision==0.24.1", "torchaudio==2.9.*"),
         files={
             "sft.yaml": _yaml(
-                **_TRAINER,
+                **_TRAINER | {"model_name_or_path": "base"},
                 stage="sft",
                 do_train=True,
                 finetuning_type="lora",
@@ -79,11 +85,12 @@ TOOLS = {
                 save_steps=25,  # it resumes from these checkpoints unasked
             ),
             "export.yaml": _yaml(
-                model_name_or_path=PYTHIA, adapter_name_or_path="out", template="default", export_dir="merged"
+                model_name_or_path="base", adapter_name_or_path="out", template="default", export_dir="merged"
             ),
             "dataset_info.json": json.dumps({"records": {"file_name": "train.jsonl"}}),
             "train.jsonl": _jsonl({"instruction": text, "input": "", "output": answer} for text, answer in _PAIRS),
         },
+        prepare=f"python -c '{_SAVE_AS_FLOAT32}'",  # it trains in the stored dtype, and float16 is slow on a CPU
         train="llamafactory-cli train sft.yaml",
         load="llamafactory-cli export export.yaml",
     ),
@@ -116,6 +123,9 @@ TOOLS = {
                 lora_r=8,
                 lora_alpha=16,
                 lora_target_modules=["query_key_value"],
+                lora_qkv_kernel=False,  # these kernels need a GPU
+                lora_o_kernel=False,
+                lora_mlp_kernel=False,
                 special_tokens={"pad_token": "<|padding|>"},
                 attn_implementation="sdpa",
                 bf16=False,
