@@ -185,13 +185,13 @@ def use_local_steps(
             register_scheduler(scheduler)
         internals.after_prepare(extension.patches, accelerator, "prepare_scheduler", register_scheduler)
         include_state(accelerator, cycle, extension.patches)
-    return LocalStepsHandle(accelerator, optimizer, cycle if started else None)
+    return LocalStepsHandle(accelerator, module, optimizer, cycle if started else None)
 
 
 class LocalStepsHandle:
     """What `use_local_steps` returns. It counts the optimizer's steps itself."""
 
-    def __init__(self, accelerator: Any, optimizer: Any, local: LocalTraining | None) -> None:
+    def __init__(self, accelerator: Any, module: nn.Module, optimizer: Any, local: LocalTraining | None) -> None:
         self._cycle = local
         self._loader: JobLoader | None = None
         self._steps = 0
