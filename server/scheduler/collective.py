@@ -40,6 +40,8 @@ from kvstore.server.scheduler.roster import Slot
 from kvstore.shared_types import LAST_STEP_TOPIC, SETTINGS_TOPIC, Failure, Frame
 
 _CALLS_SHOWN = 8
+_FORGET_EVERY = 1.0
+"""Seconds between searches for obsolete calls. Settled calls stay for their timeout, so there may be thousands."""
 
 
 class Answer(NamedTuple):
@@ -150,6 +152,8 @@ class Collective:
     def __init__(self, workers: int) -> None:
         self._workers = Participants(set(range(workers)))
         self._gatherings: dict[_Name, _Gathering] = {}
+        self._unsettled: dict[_Name, _Gathering] = {}
+        self._forget_at = -math.inf
         self._answered: dict[tuple[int, int], int] = {}
         """The sequence number of the last settled call, by rank and incarnation. A lower one is only a late repeat."""
         self._next_barrier = 1
@@ -201,6 +205,7 @@ class Collective:
             return [gathering.answer(request, is_late=not is_repeat)]
         if is_repeat:
             return []
+        self._unsettled[name] = gathering
         gathering.calls[request.rank] = _Call(request, incarnation, now + request.timeout)
         if isinstance(request, AllGather) and request.deadline is not None and request.rank in self._awaited(gathering):
             gathering.deadline = min(gathering.deadline, now + request.deadline)
@@ -229,7 +234,7 @@ class Collective:
             if gathering.outcome is None:
                 gathering.calls = {rank: call for rank, call in gathering.calls.items() if rank in live}
             if not gathering.calls:
-                del self._gatherings[gathering.name]
+                del self._gatherings[gathering.name], self._unsettled[gathering.name]
         return [answer for gathering in self._open() for answer in self._settle_if_decided(gathering)]
 
     def extend(self, now: float) -> None:
@@ -249,13 +254,15 @@ class Collective:
                 answers += self._settle_if_decided(gathering)
             elif now >= expires:
                 answers += self._settle(gathering, self._timeout_error(gathering, expires))
-        for gathering in list(self._gatherings.values()):
-            if self._is_obsolete(gathering, now):
-                del self._gatherings[gathering.name]
+        if now >= self._forget_at:
+            self._forget_at = now + _FORGET_EVERY
+            for gathering in list(self._gatherings.values()):
+                if self._is_obsolete(gathering, now):
+                    del self._gatherings[gathering.name]
         return answers
 
     def _open(self) -> list[_Gathering]:
-        return [gathering for gathering in self._gatherings.values() if gathering.outcome is None]
+        return list(self._unsettled.values())
 
     def _awaited(self, gathering: _Gathering) -> Set[int]:
         if gathering.name.round is None:
@@ -350,6 +357,7 @@ class Collective:
 
     def _settle(self, gathering: _Gathering, outcome: _Values | KVStoreError) -> list[Answer]:
         gathering.outcome = outcome
+        del self._unsettled[gathering.name]
         gathering.missing = set(self._awaited(gathering) - gathering.calls.keys())
         answers = []
         for rank, call in sorted(gathering.calls.items()):

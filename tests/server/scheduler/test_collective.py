@@ -269,7 +269,7 @@ def test_worker_that_enters_after_an_all_gather_gets_its_result_until_a_later_ro
     (answer,) = collective.call(gather(1, "late", round=7, sequence=99), 1000.0, incarnation=1)
     assert values_of(answer) == [(0, "a"), (1, "b")] and answer.message.is_late
     collective.call(gather(0, "a", round=8, sequence=5), 1000.0)
-    collective.tick(1000.0)
+    collective.tick(1001.0)
     assert [name.round for name in collective._gatherings] == [8]
 
 
