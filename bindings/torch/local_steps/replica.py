@@ -22,6 +22,9 @@ from kvstore.values.dtypes import NDArray
 log = logging.getLogger("kvstore")
 
 BARRIER_WARNING_SECONDS = 60.0
+_SIZE_BYTES = 8
+_HEAD_BYTES = 4096
+"""So much of a message is gathered together with its size. Most messages then need only one collective."""
 
 
 class Replica(Group):
@@ -87,13 +90,19 @@ class Replica(Group):
         """Return the bytes of every process, of any size, by position."""
         if self.size == 1:
             return [data]
-        sizes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in self._ranks]
-        dist.all_gather(sizes, torch.tensor([len(data)], device="cpu"), self._group)
-        parts = np.zeros((self.size + 1, max(map(int, sizes))), np.uint8)
-        parts[-1, : len(data)] = data
-        *received, own = torch.from_numpy(parts)
+        own_size = np.array([len(data)], np.int64).view(np.uint8)
+        heads = self._all_gather_padded(np.concatenate([own_size, data[:_HEAD_BYTES]]), _SIZE_BYTES + _HEAD_BYTES)
+        sizes, parts = heads.view(np.int64)[:, 0], heads[:, _SIZE_BYTES:]
+        if sizes.max() > _HEAD_BYTES:
+            parts = self._all_gather_padded(data, sizes.max())
+        return [part[:size] for part, size in zip(parts, sizes, strict=True)]
+
+    def _all_gather_padded(self, data: NDArray, length: int) -> NDArray:
+        rows = np.zeros((self.size + 1, length), np.uint8)
+        rows[-1, : len(data)] = data
+        *received, own = map(torch.from_numpy, rows)
         dist.all_gather(received, own, self._group)
-        return [part[: int(size)] for part, size in zip(parts, sizes, strict=False)]
+        return rows[:-1]
 
     def broadcast(self, tensors: Iterable[torch.Tensor]) -> None:
         """Give all processes the leader's values, in place. Buffers also get the leader's shapes."""
