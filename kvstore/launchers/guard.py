@@ -123,14 +123,20 @@ def _other_pids() -> set[int]:
 def _belongs(pid: int, mark: bytes | None, groups: set[int]) -> bool:
     try:
         # The name, field 2, stands in brackets and may hold anything; state and group are fields 3 and 5.
-        fields = (_PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
-        if fields[0] in "ZX":  # zombie or dead
+        fields = _read(pid, "stat").rpartition(b")")[2].split()
+        if fields[0] in b"ZX":  # zombie or dead
             return False
         if int(fields[2]) in groups:
             return True
-        return mark is not None and mark in (_PROC / str(pid) / "environ").read_bytes() + b"\0"
+        return mark is not None and mark in _read(pid, "environ") + b"\0"
     except (OSError, IndexError):  # it ended meanwhile, or belongs to another user
         return False
+
+
+def _read(pid: int, name: str) -> bytes:
+    """It runs for every process in every search, and `Path` with a buffer takes several times as long."""
+    with open(f"{_PROC}/{pid}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
+        return file.readall()
 
 
 def _group_lives(group: int) -> bool:
