@@ -196,6 +196,7 @@ def _let_fsdp2_run_on_cpus(torch: Any) -> None:
     """Add what PyTorch 2.7 has only for GPUs: events, and `ReduceOp.AVG`, which gloo refuses or takes for a sum."""
     dist = torch.distributed
     torch.cpu.Stream.record_event = lambda stream: torch.cpu.Event()
+    torch.accelerator.current_stream = torch.cpu.current_stream
 
     def averaging(collective: Any) -> Any:
         def call(*args: Any, **options: Any) -> Any:

@@ -33,6 +33,7 @@ SCHEDULERS = {
 
 
 @pytest.mark.parametrize("kind", SCHEDULERS)
+@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # the SequentialLR of PyTorch 2.7 passes it itself
 def test_a_chain_reaches_any_position(kind):
     plain, moved = (torch.optim.SGD([torch.zeros(1, requires_grad=True)], 1.0, momentum=0.9) for _ in range(2))
     expected, schedulers = [], SCHEDULERS[kind](plain)
