@@ -1,6 +1,8 @@
 """TRL's own commands under `launch --local-steps`, with a pretrained model."""
 
+import shlex
 import sys
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -13,5 +15,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("trl"), reason=
 
 
 @pytest.mark.parametrize("name", ["trl-sft", "trl-dpo"])
-def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(name, tmp_path):
-    assert run(TOOLS[name], Path(sys.executable), tmp_path).startswith("one model, 2.")
+def test_two_machines_train_one_model_through_a_join_a_preemption_and_a_resume(name, preloaded, tmp_path):
+    program = tmp_path / "load.py"
+    program.write_text(shlex.split(TOOLS[name].load)[-1])
+    tool = replace(TOOLS[name], load=shlex.join([*preloaded, str(program)]))
+    assert run(tool, Path(sys.executable), tmp_path).startswith("one model, 2.")

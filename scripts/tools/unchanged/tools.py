@@ -41,6 +41,7 @@ _TRAINER = {
     "per_device_train_batch_size": 2,
     "learning_rate": 0.001,
     "bf16": False,
+    "gradient_checkpointing": False,
     "report_to": "none",
 }
 _LOAD_ADAPTER = """python -c 'import peft; peft.AutoPeftModelForCausalLM.from_pretrained("out")'"""

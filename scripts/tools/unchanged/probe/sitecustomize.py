@@ -5,6 +5,8 @@ So the scenario's events depend on progress, and not on speed. It also shows tha
 
 from __future__ import annotations
 
+import atexit
+import gc
 import json
 import os
 import sys
@@ -48,3 +50,6 @@ class AfterTrainer:
 
 
 sys.meta_path.insert(0, AfterTrainer())
+# The scenario starts each tool four times, and garbage collection takes a quarter of its imports and its exit.
+gc.set_threshold(1_000_000)
+atexit.register(gc.freeze)
