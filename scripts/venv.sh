@@ -5,6 +5,7 @@
 #   VENV                 its virtual environment, $ROOT/.venv
 #   make_venv EXTRA...   installs the package with these extras of pyproject.toml; does nothing where they are up to date
 #   make_test_venv       installs what the quick tests need, with PyTorch's CPU build unless there is a PyTorch
+#   make_slow_test_venv  adds what the other tests need
 #   pip_install ...      installs with the environment's uv if it has one, or else with pip, and shows that it works
 #   find_compiler        exports CXX and CC: the paths of a C++ and a C compiler, without arguments
 #
@@ -120,6 +121,10 @@ make_test_venv() {
     make_venv test demo
     [[ -z $torch ]] || wait "$torch"
     make_venv torch test-torch
+}
+
+make_slow_test_venv() {
+    make_venv jax docs ray huggingface lightning trl
 }
 
 # The CUDA sources are tested on the host through a C++ compiler, and the C API is built by a C compiler. Where none is
