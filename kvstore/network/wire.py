@@ -88,9 +88,9 @@ class Wire:
             raise ProtocolError(f"{len(frames)} frames in a message, expected 1 to {self.limits.frames}")
         if frame_bytes(frames[0]) > self.limits.header:
             raise ProtocolError(f"header of {frame_bytes(frames[0])} bytes, but the limit is {self.limits.header}")
-        largest = max((frame_bytes(frame) for frame in frames[1:]), default=0)
-        if largest > self.limits.frame:
-            raise ProtocolError(f"payload frame of {largest} bytes, but the limit is {self.limits.frame}")
+        for size in map(frame_bytes, frames[1:]):
+            if size > self.limits.frame:
+                raise ProtocolError(f"payload frame of {size} bytes, but the limit is {self.limits.frame}")
 
     def _unpack(self, header: Frame) -> dict[str, Any]:
         limits = self.limits

@@ -1,4 +1,7 @@
-"""What must hold of a machine and its parts after every event. `check` raises AssertionError where it does not."""
+"""What must hold of a machine and its parts after every event. `check` raises AssertionError where it does not.
+
+The rules run millions of times, so they call each other directly, without dispatch.
+"""
 
 from __future__ import annotations
 
@@ -29,18 +32,19 @@ def check(part: Any) -> None:
     """Check a part that has no rules here: its membership, and its own `validate`, if it has them."""
     member = getattr(part, "member", None)
     if isinstance(member, Member):
-        check(member)
+        _check_member(member)
     if hasattr(part, "validate"):
         part.validate()
 
 
 @check.register
-def _(member: Member) -> None:
+def _check_member(member: Member) -> None:
     assert (member.state is MemberState.FAILED) == (member.error is not None), (member.state, member.error)
     assert (member.rank is None) == (member.job == ""), (member.rank, member.job)
     assert member.rank is not None or not member.servers, member.servers
     if member.state in (MemberState.ACTIVE, MemberState.LEAVING):
-        assert member.rank not in [gone.rank for gone in member.roster.gone(member.role)], "it was removed"
+        for slot in member.roster._slots.values():
+            assert slot.gone is None or (slot.gone.role, slot.gone.rank) != (member.role, member.rank), "it was removed"
         if not member.returns:
             assert len(member.servers) == member.config.num_servers
             assert member.wanted_rank in (None, member.rank), f"wanted {member.wanted_rank}, got {member.rank}"
@@ -49,7 +53,7 @@ def _(member: Member) -> None:
 
 
 @check.register
-def _(collective: Collective) -> None:
+def _check_collective(collective: Collective) -> None:
     for gathering in collective._gatherings.values():
         assert gathering.calls, f"{gathering.name} was opened by nobody"
         if gathering.outcome is None:
@@ -59,20 +63,23 @@ def _(collective: Collective) -> None:
 
 
 @check.register
-def _(scheduler: Membership) -> None:
-    check(scheduler._collective)
+def _check_scheduler(scheduler: Membership) -> None:
+    _check_collective(scheduler._collective)
     table, policy = scheduler.table, scheduler.policy
     assert not (scheduler.started and scheduler.rendezvous.processes), "a process waits for a job that runs"
     for role, size in ((Role.SERVER, scheduler.config.num_servers), (Role.WORKER, policy.max_workers)):
         assert len(scheduler.rendezvous.of_role(role)) <= size
         assert policy.lost_may_return or list(table.of_role(role)) == list(range(size))
+        for rank, slot in table.of_role(role).items():
+            assert slot.role == role and slot.rank == rank, slot
+    is_fixed = scheduler.started and not policy.tolerates_loss
     for slot in table.slots():
-        assert table.of_role(slot.role)[slot.rank] is slot
-        assert slot.process is None or table.of_node(slot.node) is slot, slot
-        assert slot.state is not SlotState.ACTIVE or slot.process is not None, slot
-        assert slot.state is not SlotState.RECONNECTING or slot.process is None, slot
+        if slot.process is None:
+            assert slot.state is not SlotState.ACTIVE, slot
+        else:
+            assert slot.state is not SlotState.RECONNECTING and table.of_node(slot.node) is slot, slot
         assert scheduler.started or slot.state is SlotState.VACANT, slot
-        if scheduler.started and not policy.tolerates_loss:
+        if is_fixed:
             assert slot.state is not SlotState.VACANT and slot.incarnation == 0, slot
             assert slot.identity.wanted_rank in (None, slot.rank), f"{slot} was renamed"
     assert all(slot.node == node for node, slot in table._by_node.items())
@@ -81,18 +88,18 @@ def _(scheduler: Membership) -> None:
 
 
 @check.register
-def _(coordinator: Coordinator) -> None:
-    check.dispatch(Membership)(coordinator)
+def _check_coordinator(coordinator: Coordinator) -> None:
+    _check_scheduler(coordinator)
     for worker in coordinator.workers.values():
         assert worker.phase is not Phase.TRAINING or worker.schema, worker
     if coordinator.started:
-        check(coordinator.training)
+        _check_training(coordinator.training)
         assert math.isfinite(coordinator._ending.exit_at()) == (not coordinator.workers.among())
 
 
 @check.register
-def _(training: Training) -> None:
-    check(training.gathering)
+def _check_training(training: Training) -> None:
+    _check_gathering(training.gathering)
     paired = [rank for pair in training.plan.pairs for rank in pair]
     assert len(paired) == len(set(paired)), f"a worker is in two pairs: {training.plan}"
     assert training.in_progress or not training.waiting
@@ -105,7 +112,7 @@ def _(training: Training) -> None:
 
 
 @check.register
-def _(gathering: Gathering) -> None:
+def _check_gathering(gathering: Gathering) -> None:
     assert not gathering.tree or any(rank in gathering.calls for rank in gathering.tree), "a tree for nobody"
 
 
@@ -113,52 +120,64 @@ def _(gathering: Gathering) -> None:
 
 
 @check.register
-def _(machine: WorkerStateMachine) -> None:
-    check(machine.member)
+def _check_worker(machine: WorkerStateMachine) -> None:
+    _check_member(machine.member)
     if machine.session is not None:
-        check(machine.session)
+        _check_session(machine.session)
 
 
 @check.register
-def _(session: Session) -> None:
+def _check_session(session: Session) -> None:
     for lane in session._lanes.values():
-        check(lane)
-    assert all(not operation.done for operation in session._operations)
+        _check_lane(lane)
+    for operation in session._operations:
+        assert not operation.done
 
 
 @check.register
-def _(lane: Lane) -> None:
+def _check_lane(lane: Lane) -> None:
     for window in (lane._pushes, lane._pulls):
-        assert window.bytes == sum(part.size for flight in window.flights.values() for part in flight)
+        in_flight = 0
+        for flight in window.flights.values():
+            for part in flight:
+                in_flight += part.size
+        assert window.bytes == in_flight
+    ordered, expected = {}, {}
     for order in lane._order.values():
         assert order.pulls, "nothing holds these pushes"
         assert not order.blocked or order.holds(order.blocked[0]), "a push waits for nothing"
-    under_way = {pull: sequence for sequence, flight in lane._pulls.flights.items() for pull in flight}
-    ordered = {pull: sequence for order in lane._order.values() for pull, sequence in order.pulls.items()}
-    assert ordered == dict.fromkeys(lane._pulls.parts()) | under_way
+        ordered.update(order.pulls)
+    for _, _, pull in lane._pulls.queue:
+        expected[pull] = None
+    for sequence, flight in lane._pulls.flights.items():
+        for pull in flight:
+            expected[pull] = sequence
+    assert ordered == expected
 
 
 @check.register
-def _(machine: ServerStateMachine) -> None:
-    check(machine.member)
-    check(machine.shard)
+def _check_server(machine: ServerStateMachine) -> None:
+    _check_member(machine.member)
+    _check_shard(machine.shard)
 
 
 @check.register
-def _(shard: Shard) -> None:
+def _check_shard(shard: Shard) -> None:
     for updates in shard._keys.updates.values():
         check_key(updates)
 
 
 def check_key(updates: Updates) -> None:
     stored = updates.stored
-    assert all(chunk.epoch <= stored.latest_epoch for chunk in stored.chunks.values())
+    master_dtype = accumulator(stored.dtype)
     for index, chunk in stored.chunks.items():
         assert (chunk.key, chunk.index) == (stored.key, index)
-        assert chunk.value.dtype == stored.dtype and chunk.master.dtype == accumulator(stored.dtype)
-        assert chunk.value.shape == chunk.master.shape, "a value that is not of its chunk"
+        assert chunk.epoch <= stored.latest_epoch
+        value, master = chunk.value, chunk.master
+        assert value.dtype == stored.dtype and master.dtype == master_dtype
+        assert value.shape == master.shape, "a value that is not of its chunk"
         for whose, number in chunk.open:
             assert number > chunk.done[whose], "an applied round is open"
-            parts = updates._updated_with(chunk)
-            ready = all(updates._is_complete(part, whose) for part in parts)
-            assert number > chunk.done[whose] + 1 or not ready, "a complete round is not applied"
+            if number == chunk.done[whose] + 1:
+                parts = updates._updated_with(chunk)
+                assert not all(updates._is_complete(part, whose) for part in parts), "a complete round is not applied"

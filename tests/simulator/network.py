@@ -54,7 +54,7 @@ class Port:
     closed: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class Parcel:
     """A message under way and the checksums of its frames when it was sent."""
 
@@ -190,14 +190,15 @@ class Network:
 
     def _hand_over(self, link: Link, receiver: Port, outward: bool, parcel: Parcel) -> None:
         sender = link.connector.node if outward else link.name
-        for index, (frame, checksum) in enumerate(zip(parcel.frames, parcel.checksums, strict=True)):
-            if zlib.crc32(frame) != checksum:
+        assert len(parcel.frames) == len(parcel.checksums), "frames were added or removed after they were sent"
+        for index, frame in enumerate(parcel.frames):
+            if zlib.crc32(frame) != parcel.checksums[index]:
                 raise AssertionError(
                     f"frame {index} of a message from {sender} to {receiver.node} was changed after it was sent: "
                     f"frames must not be written to, nor their memory used again, once handed to send"
                 )
         if not receiver.closed:
-            receiver.deliver(sender, [bytes(frame) for frame in parcel.frames])
+            receiver.deliver(sender, list(map(bytes, parcel.frames)))
 
     def _update_blocked_links(self) -> None:
         """After a freeze, cut, or their end: start to wait in connections that are blocked, go on in the others."""

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any
 
-from kvstore.errors import ProtocolError
+import msgspec
+
 from kvstore.network.messages import Message
 from kvstore.network.wire import Wire
 from kvstore.runtime.loop import Loop
@@ -38,18 +38,22 @@ MessageFilter = Callable[[str, str, Message], bool]
 """Called as filter(sender's name, address, message)."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Event:
-    time: float
-    node: str
-    arrow: str = ""
-    peer: str = ""
-    message: Message | None = None
+_Event = tuple[float, str, str, str, Message | bytes | None]
+"""Time, node, arrow, peer, and a message or its header. Few stories are read, so headers are decoded only then."""
 
-    def __str__(self) -> str:
-        text = "" if self.message is None else repr(self.message)
-        text = text if len(text) <= LINE else text[: LINE - 3] + "..."
-        return f"{self.time:12.6f}  {' '.join(part for part in (self.node, self.arrow, self.peer, text) if part)}"
+
+class _Header(msgspec.Struct):
+    body: Message
+
+
+def _line(event: _Event) -> str:
+    time, node, arrow, peer, message = event
+    if isinstance(message, bytes):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+            message = msgspec.msgpack.decode(message, type=_Header).body
+    text = "" if message is None else repr(message)
+    text = text if len(text) <= LINE else text[: LINE - 3] + "..."
+    return f"{time:12.6f}  {' '.join(part for part in (node, arrow, peer, text) if part)}"
 
 
 class _Process(Loop):
@@ -65,6 +69,7 @@ class _Process(Loop):
         self.listen_as, self.connect = listen_as, connect
         self.stopped = False
         self.ended = ""
+        self._check = check.dispatch(type(machine))
         self.node = name if lives == 1 else f"{name}#{lives}"
         transport = MemoryTransport(simulator.network, self.node, self._arrive, name, self._broken)
         super().__init__(machine, transport, wire, simulator.clock)
@@ -73,7 +78,7 @@ class _Process(Loop):
         """Run one event of this process, then check its machine."""
         try:
             call(*arguments)
-            check(self.state_machine)
+            self._check(self.state_machine)
             finished = self.state_machine.finished
         except Exception as error:
             error.add_note(f"in {self.node} at {self.simulator.now:.6f}; {self.simulator.story()}")
@@ -87,12 +92,6 @@ class _Process(Loop):
             self.simulator.note(f"{self.node} {how}")
             self.ended = how
             self.transport.close(flush)
-
-    def handle(self, sender: str, frames: Sequence[Frame]) -> None:
-        """Write down the message, and handle it."""
-        with contextlib.suppress(ProtocolError):
-            self.simulator.note(self.node, "<-", sender, self.wire.decode(frames)[0])
-        super().handle(sender, frames)
 
     def send(self, action: Send) -> bool:
         """Write down the message, send it, and lose it if the test wants that."""
@@ -108,6 +107,7 @@ class _Process(Loop):
         raise
 
     def _arrive(self, sender: str, frames: list[Frame]) -> None:
+        self.simulator.note(self.node, "<-", sender, frames[0] if frames else None)
         self.event(self.handle, sender, frames)
 
     def _broken(self, to: str) -> None:
@@ -259,14 +259,14 @@ class Simulator:
     def story(self, last: int = 60) -> str:
         """Return the seed and the last events, one a line: time, node id, what it sent (->) or received (<-)."""
         events = list(islice(reversed(self._story), last))[::-1]
-        return "\n".join([f"seed {self.seed}; the last {len(events)} events:", *map(str, events)])
+        return "\n".join([f"seed {self.seed}; the last {len(events)} events:", *map(_line, events)])
 
     def forget_story(self) -> None:
         self._story.clear()
 
-    def note(self, node: str, arrow: str = "", peer: str = "", message: Message | None = None) -> None:
+    def note(self, node: str, arrow: str = "", peer: str = "", message: Message | bytes | None = None) -> None:
         """Add an event to the story."""
-        self._story.append(_Event(self.now, node, arrow, peer, message))
+        self._story.append((self.clock.now, node, arrow, peer, message))
 
     def _launch(
         self,

@@ -80,7 +80,7 @@ class MemoryTransport:
         link, outward = self._link(to)
         if link is None:
             return False
-        parcel = Parcel(frames, tuple(zlib.crc32(frame) for frame in frames))
+        parcel = Parcel(frames, tuple(map(zlib.crc32, frames)))
         if link.acceptor is None:
             link.queue.append(parcel)
         else:
