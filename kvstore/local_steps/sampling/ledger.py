@@ -80,7 +80,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def epoch(self) -> int:
         """The number of epochs of which every sample has counted."""
-        return min(self._urgency(shard)[0] for shard in self.shards)
+        return min(cursor // self.length(shard) for shard, cursor in enumerate(self.cursors))
 
     def progress(self, step: int) -> float:
         """Return the number of samples that the job has trained on, for a new plan from this step."""
@@ -93,7 +93,7 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def length(self, shard: int) -> int:
         """Return how many samples a shard has in each epoch."""
-        return len(range(shard, self.size, len(self.cursors)))
+        return (self.size - 1 - shard) // len(self.cursors) + 1
 
     def start(self, shard: int) -> int:
         """Return how many samples the earlier shards have in each epoch."""
@@ -112,7 +112,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def remaining(self, shard: int, cursor: int) -> int:
         """Return how many samples a shard has from `cursor` to the end of that epoch."""
-        return self.length(shard) - cursor % self.length(shard)
+        length = self.length(shard)
+        return length - cursor % length
 
     def urgency(self, shard: int, cursor: int) -> tuple[int, int, int]:
         """Return the key by which shards are read: the earliest epoch first, and there those that are begun."""
@@ -140,11 +141,8 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         cursors, owners = (table[ranks, _HEADER:] >> 16).max(axis=0), newest[_HEADER:] >> 2 & 0x3FFF
         speeds = {rank: max(int(table[rank, 1]) - 1, 1) for rank in ranks.tolist()}
         merged = type(self)(self.size, self.seed, self.workers, int(newest[0]), cursors.tolist(), owners.tolist())
-        free = [
-            shard
-            for shard, owner in enumerate(merged.owners)
-            if owner not in speeds or not table[owner, _HEADER + shard] & 2
-        ]
+        kept = (table[:, _HEADER:] & 2).tolist()
+        free = [shard for shard, owner in enumerate(merged.owners) if owner not in speeds or not kept[owner][shard]]
         return msgspec.structs.replace(merged, owners=merged._deal(free, speeds))
 
 

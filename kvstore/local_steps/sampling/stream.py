@@ -28,6 +28,10 @@ class ShardCount(int):
 class StreamLedger(Ledger, frozen=True):
     """`size` is the stream's number of shards, which are grouped if there are more than the ledger has."""
 
+    @property
+    def epoch(self) -> int:
+        return min(self.cursors) // LENGTH
+
     def length(self, shard: int) -> int:
         return LENGTH
 
