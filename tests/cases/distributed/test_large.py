@@ -24,10 +24,10 @@ LIMITS = {
 }
 
 
-def pattern(size: int, dtype: str, seed: int) -> Any:
-    """An array whose blocks of 2**20 elements all differ; small integers, so that sums are exact."""
-    array = np.empty(size, dtype)
-    base = np.random.default_rng(seed).integers(-30, 30, 1 << 20).astype(dtype)
+def pattern(array: Any, seed: int) -> Any:
+    """Fill an array so that its blocks of 2**20 elements all differ; small integers, so that sums are exact."""
+    size = array.size
+    base = np.random.default_rng(seed).integers(-30, 30, 1 << 20).astype(array.dtype)
     for number, start in enumerate(range(0, size, 1 << 20)):
         array[start : start + (1 << 20)] = np.roll(base, number)[: size - start]
     return array
@@ -36,19 +36,21 @@ def pattern(size: int, dtype: str, seed: int) -> Any:
 def pushed_and_pulled(sizes: dict[str, int], workers: int) -> Any:
     """How many blocks of 2**20 elements differ from the sum of what the workers pushed."""
     found: dict[str, Any] = {}
+    # All gradients use the same memory, since page faults take most of the time.
+    memory = np.empty(max(size * np.dtype(dtype).itemsize for dtype, size in sizes.items()), np.uint8)
     with kvstore.create("dist_sync") as kv:
         for dtype, size in sizes.items():
             kv.init(dtype, np.zeros(size, dtype))
-            gradient = pattern(size, dtype, kv.rank)
+            gradient = pattern(np.frombuffer(memory, dtype, size), kv.rank)
             began = time.perf_counter()
             pulled = kv.pushpull(dtype, gradient)
             seconds = time.perf_counter() - began
             for rank in set(range(workers)) - {kv.rank}:
-                gradient += pattern(size, dtype, rank)
+                gradient += pattern(np.empty(size, dtype), rank)
             blocks = [slice(start, start + (1 << 20)) for start in range(0, size, 1 << 20)]
             wrong = sum(not np.array_equal(pulled[block], gradient[block]) for block in blocks)
             found[dtype] = {"wrong": wrong, "size": pulled.size, "last": pulled[-1000:].tolist(), "seconds": seconds}
-            del gradient, pulled
+            del pulled
         return found
 
 
