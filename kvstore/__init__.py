@@ -43,18 +43,18 @@ from kvstore.errors import (
     ServerError,
     UnknownNameError,
 )
-from kvstore.factory import ALIASES as ALIASES
-from kvstore.factory import STORES, create
-from kvstore.factory import StoreName as StoreName
-from kvstore.factory import joined as joined
-from kvstore.factory import store_name as store_name
-from kvstore.runtime.handle import Handle
-from kvstore.store import BaseStore as BaseStore
-from kvstore.store import KVStore
 
 if TYPE_CHECKING:
+    from kvstore.factory import ALIASES as ALIASES
+    from kvstore.factory import STORES, create
+    from kvstore.factory import StoreName as StoreName
+    from kvstore.factory import joined as joined
+    from kvstore.factory import store_name as store_name
     from kvstore.local_steps.diloco import LocalSteps
     from kvstore.qsvrg import QSVRG
+    from kvstore.runtime.handle import Handle
+    from kvstore.store import BaseStore as BaseStore
+    from kvstore.store import KVStore
     from kvstore.values.rows import RowSparse
     from kvstore.values.seeded import SeededTable
 
@@ -68,6 +68,17 @@ __all__ = [
     "OperationTimeoutError", "ParameterError", "PayloadError", "PeerLeftError", "PeerLostError", "ProtocolError",
     "RowSparse", "SeededTable", "ServerError", "UnknownNameError", "__version__", "create",
 ]  # fmt: skip
+_LAZY_NAMES = {
+    **dict.fromkeys(("ALIASES", "STORES", "StoreName", "create", "joined", "store_name"), "factory"),
+    **dict.fromkeys(("BaseStore", "KVStore"), "store"),
+    "Handle": "runtime.handle",
+    "LocalSteps": "local_steps.diloco",
+    "QSVRG": "qsvrg",
+    "RowSparse": "values.rows",
+    "SeededTable": "values.seeded",
+}
+_STORE_MODULES = ("base", "factory", "group", "runtime", "store", "values")
+"""Programs may use these after a plain `import kvstore`."""
 
 
 def __dir__() -> list[str]:
@@ -76,11 +87,11 @@ def __dir__() -> list[str]:
 
 
 def __getattr__(name: str) -> Any:
-    """Import the classes that need NumPy on first use."""
-    modules = {
-        "LocalSteps": "local_steps.diloco", "QSVRG": "qsvrg", "RowSparse": "values.rows",
-        "SeededTable": "values.seeded",
-    }  # fmt: skip
-    if name in modules:
-        return getattr(importlib.import_module(f"kvstore.{modules[name]}"), name)
+    """Import stores and NumPy on first use: schedulers, launchers and relays start faster without them."""
+    if name in _LAZY_NAMES:
+        globals()[name] = getattr(importlib.import_module(f"kvstore.{_LAZY_NAMES[name]}"), name)
+        return globals()[name]
+    if name in _STORE_MODULES:
+        importlib.import_module("kvstore.factory")
+        return sys.modules[f"kvstore.{name}"]
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -33,6 +33,7 @@ from kvstore.config import (
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.server.cli_help import GroupedCommand
 from kvstore.server.cli_tools import COMMANDS, IMPORTS, ROOT, Amount, F, set_up_log, together
+from kvstore.server.process import lasting_imports
 from kvstore.server.tables import command_name, remark
 from kvstore.shared_types import Role
 from kvstore.units import SECONDS
@@ -293,7 +294,8 @@ def launch(**options: Any) -> int:
     `gradkv join` counts only if it makes a local process fail, or if no worker succeeds. With --max-workers, the exit
     code is 0 if the training finished.
     """
-    from kvstore.server.launch.launch import launch as run
+    with lasting_imports():
+        from kvstore.server.launch.launch import launch as run
 
     _outlast_log_files()
     return run(options)
@@ -326,8 +328,6 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     \b
     gradkv join - -- python train.py < token.txt
     """
-    from kvstore.server.launch.address import split_address
-    from kvstore.server.launch.plan import joined_environment
     from kvstore.server.launch.token import read_token
 
     if command and command[0].partition("=")[0] in ("--address", "--proxy", "--gpus-per-worker"):
@@ -344,13 +344,18 @@ def join(token: str, command: tuple[str, ...], gpus_per_worker: int, address: st
     if token != "-" and token in sys.orig_argv:  # else it would stay in the list of processes
         os.execve(sys.executable, [sys.executable, *("-" if word == token else word for word in sys.orig_argv[1:])],
                   {**os.environ, TOKEN: token})  # fmt: skip
+    with lasting_imports():
+        from kvstore.server.launch.address import split_address
+        from kvstore.server.launch.plan import joined_environment
+
     host, port = split_address(address, "--address") if address else (None, 0)
     job |= environment_of(root_uri=host, root_port=port or None, proxy=proxy)
     environment = joined_environment(job, os.environ)
     if re.search(r"(kvstore[-.]server|gradkv) (status|check)\b", " ".join(command)):  # a tool takes no worker's place
         os.execvpe(command[0], command, environment)
-    from kvstore.server.launch.gpus import find_gpus
-    from kvstore.server.launch.join import join as run
+    with lasting_imports():
+        from kvstore.server.launch.gpus import find_gpus
+        from kvstore.server.launch.join import join as run
 
     _outlast_log_files()
     return run(command, environment, find_gpus(environment, gpus_per_worker))
@@ -361,8 +366,9 @@ for _command in COMMANDS:
 
 
 def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | None = None) -> int:
-    from kvstore.server.observe.web import HANDED_OVER, Address, Observer
-    from kvstore.server.scheduler.run import run_scheduler
+    with lasting_imports():
+        from kvstore.server.observe.web import HANDED_OVER, Address, Observer
+        from kvstore.server.scheduler.run import run_scheduler
 
     def ready(endpoint: str) -> None:
         if ready_fd is None:
@@ -388,7 +394,8 @@ def _tell_launcher(ready_fd: int | None, endpoint: str) -> None:
 
 
 def _run_server(config: Config, imports: tuple[str, ...], ready_fd: int | None = None) -> int:
-    from kvstore.server.shard.node import run_server
+    with lasting_imports():
+        from kvstore.server.shard.node import run_server
 
     _outlast_log_files()
     set_up_log(config)

@@ -7,6 +7,7 @@ faults cost more than copying the data. Keeping the memory costs some megabytes 
 from __future__ import annotations
 
 import ctypes
+import gc
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -54,6 +55,17 @@ def caught_signals(wake: Callable[[], object] = lambda: None) -> Iterator[list[i
     finally:
         for known, handler in before.items():
             signal.signal(known, handler)
+
+
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """Hide the block's imports, and all before them, from the garbage collector: it would search them in vain."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def release_memory() -> None:

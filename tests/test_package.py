@@ -31,6 +31,11 @@ print(gradkv.bindings.flat.__name__)
     assert (ended.stdout, ended.stderr) == ("kvstore.bindings.flat\n", "")
 
 
+def test_the_modules_of_the_stores_need_no_import_of_their_own():
+    program = "import kvstore; assert kvstore.runtime.handle.Handle is kvstore.Handle"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
+
+
 def test_a_missing_submodule_is_reported_by_the_name_that_was_asked_for():
     with pytest.raises(ModuleNotFoundError, match=r"gradkv\.missing"):
         import gradkv.missing  # noqa: F401

@@ -12,18 +12,16 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import signal
 import sys
 import time
 from collections.abc import Callable, Iterable
-from pathlib import Path
 
 MARK = "KVSTORE_JOB"
 REMOTE_MARK = f"GUEST_OF_{MARK}"
 """Marks what `kvstore-server join` starts, without setting a job id. A search for `MARK` matches this suffix too."""
 DONE = "done"
-_PROC = Path("/proc")
+_PROC = "/proc"  # importing pathlib would take a third of the guard's start
 _PAUSE = 0.02  # seconds between looks at processes that were asked to exit
 _LIMIT = 5.0  # seconds in which a killed process has to be gone
 
@@ -33,7 +31,7 @@ def survivors(job: str, groups: Iterable[int]) -> set[int]:
 
     Without /proc the living groups are returned, as negative numbers.
     """
-    if not (_PROC / "self" / "environ").exists():
+    if not _has_proc():
         return {-group for group in groups if _group_lives(group)}
     mark, wanted = f"{MARK}={job}\0".encode(), set(groups)
     return {pid for pid in _other_pids() if _belongs(pid, mark, wanted)}
@@ -41,7 +39,7 @@ def survivors(job: str, groups: Iterable[int]) -> set[int]:
 
 def group_runs(group: int) -> bool:
     """Return whether a process of this group lives. Without /proc, zombies cannot be told apart, so it says no."""
-    return (_PROC / "self" / "environ").exists() and any(_belongs(pid, None, {group}) for pid in _other_pids())
+    return _has_proc() and any(_belongs(pid, None, {group}) for pid in _other_pids())
 
 
 def end(
@@ -116,19 +114,21 @@ class Guard:
             self._process.stdin.flush()
 
 
+def _has_proc() -> bool:
+    return os.access(f"{_PROC}/self/environ", os.F_OK)
+
+
 def _other_pids() -> set[int]:
-    return {int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit()} - {os.getpid()}
+    return {int(entry.name) for entry in os.scandir(_PROC) if entry.name.isdigit()} - {os.getpid()}
 
 
 def _belongs(pid: int, mark: bytes | None, groups: set[int]) -> bool:
     try:
-        # The name, field 2, stands in brackets and may hold anything; state and group are fields 3 and 5.
-        fields = _read(pid, "stat").rpartition(b")")[2].split()
-        if fields[0] in b"ZX":  # zombie or dead
+        if os.getpgid(pid) not in groups and (mark is None or mark not in _read(pid, "environ") + b"\0"):
             return False
-        if int(fields[2]) in groups:
-            return True
-        return mark is not None and mark in _read(pid, "environ") + b"\0"
+        # The name, field 2, stands in brackets and may hold anything; the state is field 3.
+        state = _read(pid, "stat").rpartition(b")")[2].split()[0]
+        return state not in b"ZX"  # zombie or dead
     except (OSError, IndexError):  # it ended meanwhile, or belongs to another user
         return False
 
@@ -157,6 +157,8 @@ def main(job: str, *directories: str) -> int:
             return 0
         groups.append(int(line))
     end(job, groups, patience=0.0)
+    import shutil  # which most guards never need
+
     for directory in directories:
         shutil.rmtree(directory, ignore_errors=True)
     return 0

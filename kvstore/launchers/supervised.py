@@ -8,7 +8,6 @@ adapter's process dies, unless SIGTERM has begun a grace period, in which the ot
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import subprocess
 import sys
@@ -50,6 +49,8 @@ class Supervised:
             ConfigError, CheckpointError: the supervisor refused the settings or the checkpoint directory.
             JoinError: it did not start the job.
         """
+        import multiprocessing  # which the importers of `Share` and `Answer` can do without
+
         self._timeout = timeout
         self._connection, theirs = multiprocessing.Pipe()
         with theirs:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from multiprocessing.connection import Connection
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -27,9 +27,13 @@ from kvstore.server.launch.children import TICK, Children, say
 from kvstore.server.launch.exits import Exit
 from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.output import Process, Sink
-from kvstore.server.launch.ssh.workers import SshWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Action, Dismiss, Phase, Restart, Say, Signal, Supervision
 from kvstore.shared_types import MUST_RESTART, Failure, Role
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+    from kvstore.server.launch.ssh.workers import SshWorkers
 
 ROSTER_EVERY = 1.0
 """Seconds between requests for the roster, while a job is elastic, may never start, or has a checkpoint to send."""

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import sys
@@ -41,4 +42,5 @@ def main(descriptor: str, share: str) -> int:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # else the interpreter searches all modules for garbage when it exits
     sys.exit(main(*sys.argv[1:]))

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec import structs
@@ -27,10 +27,12 @@ from kvstore.server.launch.address import PublicAddress, is_unspecified, local_a
 from kvstore.server.launch.gpus import Gpus, find_gpus
 from kvstore.server.launch.plan import SET_BY_LAUNCHER, Plan, plan_of, variables
 from kvstore.server.launch.ssh.options import placement_of, ssh_workers, tunnels
-from kvstore.server.launch.ssh.workers import SshWorkers
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.process import STOPPED
 from kvstore.server.tables import remark
+
+if TYPE_CHECKING:
+    from kvstore.server.launch.ssh.workers import SshWorkers
 
 _FOR_ALL = ("interface", "insecure", "transport", "timeout", "log")
 _FOR_SUPERVISOR = (

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
-from multiprocessing.connection import Connection
+from typing import TYPE_CHECKING
 
 from kvstore.config import ENVIRONMENT, REQUIRED_FOR_GOSSIP, environment_of, read_config
 from kvstore.launchers.link import SchedulerLink
@@ -26,10 +26,14 @@ from kvstore.server.launch.gateway import Gateway
 from kvstore.server.launch.output import Sink
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.remote_workers import RemoteWorkers
-from kvstore.server.launch.ssh.workers import SshWorkers
 from kvstore.server.launch.supervision import SCHEDULER, Supervision
 from kvstore.server.observe.web import Address
 from kvstore.server.process import caught_signals
+
+if TYPE_CHECKING:
+    from multiprocessing.connection import Connection
+
+    from kvstore.server.launch.ssh.workers import SshWorkers
 
 
 def supervise(

@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from kvstore.config import ENVIRONMENT, Config, environment_of
 from kvstore.errors import ConfigError
@@ -17,8 +17,9 @@ from kvstore.runtime.member import silence_limit
 from kvstore.server.launch.address import split_address
 from kvstore.server.launch.plan import JOIN_TIMEOUT, Plan, variables
 from kvstore.server.launch.ssh.hosts import Placement, Slot, parse_hosts, place, read_hostfile
-from kvstore.server.launch.ssh.login import Login
-from kvstore.server.launch.ssh.workers import SshWorkers
+
+if TYPE_CHECKING:
+    from kvstore.server.launch.ssh.workers import SshWorkers
 
 _FORWARDED = ("KVSTORE_KERNELS", "KVSTORE_THREADS", ENVIRONMENT["transport"], "PYTHONPATH")
 """Variables that the hosts get without `--env`, besides the job's settings in the token."""
@@ -54,6 +55,9 @@ def tunnels(options: Mapping[str, Any]) -> bool:
 
 def ssh_workers(options: Mapping[str, Any], slots: Sequence[Slot], config: Config, plan: Plan) -> SshWorkers:
     """Return the remote workers, not yet started. Raises ConfigError: there is no ssh."""
+    from kvstore.server.launch.ssh.login import Login  # other launches start faster without these
+    from kvstore.server.launch.ssh.workers import SshWorkers
+
     forwarded = {name: os.environ[name] for name in _FORWARDED if name in os.environ}
     forwarded |= environment_of(transport=options["transport"]) | variables(options["env"], os.environ)
     forwarded |= plan.worker_env

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import json
 import os
 import socket
@@ -74,4 +75,5 @@ def _exit_without_launcher(pipe: int) -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()  # else the interpreter searches all modules for garbage when it exits
     sys.exit(main())

@@ -380,6 +380,7 @@ def test_help_launcher_and_scheduler_load_nothing_heavy() -> None:
         "import sys; from kvstore.server.cli import cli; cli(['launch', '--help'], standalone_mode=False);"
         "import kvstore.server.launch.launch;"
         "loaded = sys.modules.keys() & {'zmq', 'numba', 'rich', 'safetensors'};"
+        "loaded |= sys.modules.keys() & {'kvstore.store', 'kvstore.server.launch.ssh.workers'};"
         "import kvstore.server.scheduler.run;"
         "print(sorted(loaded | sys.modules.keys() & {'numpy'}))"
     )
