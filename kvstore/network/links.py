@@ -42,13 +42,14 @@ class _Link:
     """`endpoint` was chosen once: an ipc socket disappears with its process, and DNS may be down later.
 
     `gateway` is the peer's own, until the link has moved there or is found to be near; `trial` is a stream that tests
-    it. `descriptor` is ZeroMQ's TCP connection.
+    it. `descriptor` is ZeroMQ's TCP connection, which cannot count as silent before `heard_until`.
     """
 
     endpoint: str
     gateway: str = ""
     trial: socket.socket | None = None
     descriptor: int | None = None
+    heard_until: float = 0.0
     is_up: bool = False
     down_since: float = field(default_factory=time.monotonic)
     cause: str = ""
@@ -113,12 +114,15 @@ class Links:
         for name, link in self._links.items():
             if link.descriptor is None or not link.endpoint.startswith("tcp://"):
                 continue
+            if now < link.heard_until and not link.gateway:
+                continue
             with contextlib.suppress(OSError), tcp.connection_of(link.descriptor) as connection:
                 host, port = connection.getpeername()[:2]
                 if join_tcp(host, str(port)) != link.endpoint:  # closed, and another one has the descriptor
                     continue
                 info = tcp.tcp_info(connection)
-                if info.since_received > self._config.dead_after / 2:
+                link.heard_until = now - info.since_received + self._config.dead_after / 2
+                if now > link.heard_until:
                     tcp.cut(connection)
                 elif link.gateway and link.is_up and self._move_if_far(link, info.round_trip):
                     moved.append(name)

@@ -239,6 +239,8 @@ class Visitors:
         unanswered = []
         self._next_look = now + min(INSPECT_EVERY, self._patience / 8)
         for descriptor, peer in self._peers.items():
+            if not isinstance(peer, tuple):  # not TCP, or cut already
+                continue
             with contextlib.suppress(OSError), connection_of(descriptor) as connection:
                 if connection.getpeername() != peer:
                     continue

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from kvstore.network.tcp import likely_cause
 from kvstore.network.tunnel.client import Address, LinkStatus, Settings
 from kvstore.network.tunnel.protocol import VERDICT_BYTES, Hello, Verdict
-from kvstore.network.tunnel.pump import TICK, Pump
+from kvstore.network.tunnel.pump import Pump, until_tick
 from kvstore.network.tunnel.sockets import connect, receive_exactly, spawn
 
 _ATTEMPT = 10.0
@@ -51,7 +51,7 @@ class Dialer:
                 self._attempts.add(attempt)
                 attempt.add_done_callback(self._attempts.discard)
             report(self._status(now))
-            await asyncio.sleep(TICK)
+            await asyncio.sleep(until_tick())
         report(LinkStatus(problem=self._problem))
         for attempt in self._attempts:
             attempt.cancel()

@@ -22,6 +22,11 @@ _MOST_BATCHED = 32 << 10
 _NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 
 
+def until_tick(period: float = TICK) -> float:
+    """Return the seconds until the clock's next multiple of `period`, so that one wake-up serves all timers."""
+    return period - time.monotonic() % period
+
+
 class Connection:
     """One TCP connection. It `has_room` once the kernel has sent most of what it was given."""
 
@@ -63,7 +68,7 @@ class Pump:
         self._data_connections: set[Connection] = set()
         self._ack_timer: asyncio.TimerHandle | None = None
         self._acked_at = 0.0
-        self._tick_timer = self._loop.call_later(TICK, self._tick)
+        self._tick_timer = self._loop.call_later(until_tick(), self._tick)
         _configure(local)
         local.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _LOCAL_BUFFER)
 
@@ -98,7 +103,7 @@ class Pump:
 
     def _tick(self) -> None:
         now, stream = time.monotonic(), self.stream
-        self._tick_timer = self._loop.call_later(TICK, self._tick)
+        self._tick_timer = self._loop.call_later(until_tick(), self._tick)
         for connection in stream.tick(now):
             self._drop(connection)
         if stream.is_finished or stream.is_expired(now):

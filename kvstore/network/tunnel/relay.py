@@ -18,7 +18,7 @@ from kvstore.config import set_log_level
 from kvstore.network.tunnel.client import MAX_COMMAND, Address, Close, Command, Dial, LinkStatus, Route, Serve, Settings
 from kvstore.network.tunnel.dialer import Dialer
 from kvstore.network.tunnel.gateway import Gateway
-from kvstore.network.tunnel.pump import Pump
+from kvstore.network.tunnel.pump import Pump, until_tick
 from kvstore.network.tunnel.sockets import accepted, spawn
 
 _POLL = 0.1
@@ -43,7 +43,7 @@ class Relay:
         self._control.setblocking(False)
         asyncio.get_running_loop().add_reader(self._control.fileno(), self._read_command)
         while not self._flush.done() and os.getppid() == self._settings.parent:
-            await asyncio.wait([self._flush], timeout=_POLL)
+            await asyncio.wait([self._flush], timeout=until_tick(_POLL))
         patience, start = self._flush.result() if self._flush.done() else _ORPHAN_FLUSH, time.monotonic()
         await asyncio.sleep(_POLL / 10)  # for what the local ends have written last
         while any(
