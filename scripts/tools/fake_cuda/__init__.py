@@ -9,7 +9,7 @@ of dtypes and devices, pinned memory, streams, `ProcessGroupNCCL` and the framew
 |---|---|
 | `device.cpp` | the runtime: allocates, copies and counts; kernel launches do nothing |
 | `nccl.cpp` | NCCL, through files |
-| `kernels` | has PyTorch's CPU kernels compute what the launches would |
+| `kernels`, `operators.cpp` | have PyTorch's CPU kernels compute what the launches would |
 | `batch_norm` | the operators of `SyncBatchNorm`, which have no CPU kernel |
 | `counters` | launches, waits, copies and memory of this process |
 

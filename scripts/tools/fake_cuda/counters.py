@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import sys
+from functools import cache
 from typing import NamedTuple
 
 _SYMBOL = "fake_cuda_counters"
@@ -40,5 +41,10 @@ def is_active() -> bool:
 
 def read() -> Counts:
     """Raises ValueError unless `is_active`."""
-    fields = ctypes.c_long * len(Counts._fields)
-    return Counts(*fields.in_dll(ctypes.CDLL(None), _SYMBOL))
+    return Counts(*_fields())
+
+
+@cache
+def _fields() -> ctypes.Array[ctypes.c_long]:
+    """A view of the runtime's own counters."""
+    return (ctypes.c_long * len(Counts._fields)).in_dll(ctypes.CDLL(None), _SYMBOL)

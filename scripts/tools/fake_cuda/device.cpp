@@ -321,7 +321,7 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int *blocks, 
     return answer(blocks, 2);
 }
 
-// For kernels.py, which computes some operators without their host code.
+// For kernels.py and operators.cpp, which compute some operators without their host code.
 void fake_cuda_count(int launches, int waits) {
     counters.launches += launches;
     counters.waits += waits;

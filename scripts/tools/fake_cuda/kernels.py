@@ -1,17 +1,14 @@
 """Gives CUDA operators their values. PyTorch calls `install` when it is imported, as it does for device backends.
 
 Each operator first runs its CUDA host code, which checks the arguments, allocates the results and launches kernels that
-do nothing. Then the CPU's kernel computes on the same memory.
+do nothing. Then the CPU's kernel computes on the same memory. operators.cpp does both.
 """
 
 from __future__ import annotations
 
 import ctypes
-import threading
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import cached_property
+from importlib.metadata import distribution
 from typing import Any
 
 import torch
@@ -54,14 +51,17 @@ READ_RESULTS = frozenset(
     ]
 )
 """Their host code waits for a kernel's result and goes on with it, so it cannot run either."""
+READ_MASKS = frozenset(["index", "_index_put_impl_"])
+"""The same, if an index is a mask: that is turned into indices by `nonzero`."""
+READ_SIZE = frozenset(["repeat_interleave"])
+"""The same, unless `output_size` is given."""
 FLOAT32_STATISTICS = frozenset(["native_layer_norm", "native_layer_norm_backward"])
 """On CUDA they keep the statistics of 16-bit inputs in float32, a mixture that the CPU's kernels refuse."""
+KINDS = (CUBLAS, READ_RESULTS, READ_MASKS, READ_SIZE, FLOAT32_STATISTICS)
+"""In the order of `Kind` in operators.cpp, from 1 on. All other operators are of kind 0."""
 
-_NUMBER = int | float | complex
-_SEQUENCE = (list, tuple)
 _CPU = torch.device("cpu")
 _runtime = ctypes.CDLL(None)
-_thread = threading.local()
 _libraries: list[Any] = []
 """PyTorch removes a library's kernels when it is freed."""
 
@@ -72,12 +72,13 @@ def install() -> None:
     torch.backends.cuda.enable_cudnn_sdp(False)
     torch.backends.cuda.enable_flash_sdp(False)
     torch.backends.cuda.enable_mem_efficient_sdp(False)
+    _override_cuda_operators()
     library = torch.library.Library("aten", "IMPL")
     _libraries.append(library)
+    for name, kernel in batch_norm.OPERATORS.items():
+        library.impl(name, kernel, "CPU")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch warns of overriding a kernel
-        for operator in _cuda_operators():
-            library.impl(operator, _Kernel(operator), "CUDA", with_keyset=True, allow_override=True)
         library.impl("_coalesce", _coalesce, "SparseCUDA", allow_override=True)
 
 
@@ -101,128 +102,12 @@ def _cuda_operators() -> list[Any]:
     return operators
 
 
-class _Kernel:
-    def __init__(self, operator: Any) -> None:
-        self._operator = operator
-        self._name: str = operator.overloadpacket.__name__
-        self._host_code = torch.library.get_kernel(operator, "CUDA")
-        self._is_random = torch.Tag.nondeterministic_seeded in operator.tags
-
-    @cached_property
-    def _tensor_positions(self) -> list[int]:
-        arguments = enumerate(self._operator._schema.arguments)
-        return [index for index, declared in arguments if isinstance(declared.type, torch.TensorType)]
-
-    def __call__(self, keys: Any, *args: Any, **kwargs: Any) -> Any:
-        if getattr(_thread, "is_in_operator", False):  # the outermost operator computes all values
-            return self._host_code.call_boxed(keys, *self._boxed(args), **kwargs)
-        _thread.is_in_operator = True
-        try:
-            if self._is_random:
-                with _random_stream(_device_of(args, kwargs), kwargs.get("generator")):
-                    return self._run(keys, args, kwargs)
-            return self._run(keys, args, kwargs)
-        finally:
-            _thread.is_in_operator = False
-
-    def _run(self, keys: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if self._name in CUBLAS or self._reads_results(args, kwargs):
-            return self._run_without_host_code(args, kwargs)
-        results = self._host_code.call_boxed(keys, *self._boxed(args), **kwargs)
-        _write(results, self._compute(args, kwargs))
-        return results
-
-    def _run_without_host_code(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        device = _device_of(args, kwargs)
-        for tensor in _tensors([*args, *kwargs.values()]):
-            if tensor.device != device and (tensor.is_cuda or self._name in CUBLAS):
-                raise RuntimeError(f"Expected all tensors to be on the same device, in {self._name}")
-        _runtime.fake_cuda_count(1, int(self._name not in CUBLAS))
-        return _map(lambda value: _on_device(value, device), self._compute(args, kwargs))
-
-    def _reads_results(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        if self._name == "repeat_interleave":
-            return kwargs.get("output_size") is None
-        if self._name in ("index", "_index_put_impl_"):  # a mask is turned into indices by `nonzero`
-            return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
-        return self._name in READ_RESULTS
-
-    def _boxed(self, args: tuple[Any, ...]) -> list[Any]:
-        """A kernel in Python gets the 2 of `tensor * 2` as a number, but the host code takes only tensors."""
-        boxed = list(args)
-        for index in self._tensor_positions:
-            if index < len(args) and isinstance(value := args[index], _NUMBER):
-                number = torch.tensor(value, dtype=torch.float64 if isinstance(value, float) else None, device=_CPU)
-                other = next((argument for argument in args if isinstance(argument, Tensor)), number)
-                dtype = torch.result_type(other, value)
-                # A tensor may widen the result where a number does not, as in `integers * 0.5`.
-                boxed[index] = number if torch.result_type(other, number) == dtype else number.to(dtype)
-        return boxed
-
-    def _compute(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Run the CPU's kernel. Where it returns one of its arguments, return the device's tensor in its place."""
-        originals: dict[int, Tensor] = {}
-
-        def on_host(value: Any) -> Any:
-            if type(value) is torch.device:
-                return _CPU
-            if type(value) is torch.Generator:
-                return None  # see `_random_stream`
-            if not isinstance(value, Tensor) or not value.is_cuda:
-                return value
-            view = _host_view(value)
-            if self._name in FLOAT32_STATISTICS:
-                return view.to(torch.promote_types(view.dtype, torch.float32))
-            originals[id(view)] = value
-            return view
-
-        def original(value: Any) -> Any:
-            tensor = originals.get(id(value))
-            if tensor is None:
-                return value
-            if tensor.shape != value.shape:  # an empty `out`
-                _write(tensor.resize_(value.shape), value)
-            return tensor
-
-        if not torch._C._should_allow_numbers_as_tensors(self._name):
-            args = tuple(self._boxed(args))
-        host_args = _map(on_host, args)
-        host_kwargs = {name: _map(on_host, value) for name, value in kwargs.items()}
-        with torch.no_grad():
-            results = batch_norm.OPERATORS.get(self._name, self._operator)(*host_args, **host_kwargs)
-        return _map(original, results)
-
-
-def _map(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply it to the leaves of nested lists and tuples. PyTorch's `tree_map` takes longer than most operators."""
-    if isinstance(value, _SEQUENCE):
-        return type(value)([_map(function, item) for item in value])
-    return function(value)
-
-
-def _tensors(value: Any) -> Iterator[Tensor]:
-    if isinstance(value, _SEQUENCE):
-        for item in value:
-            yield from _tensors(item)
-    elif isinstance(value, Tensor):
-        yield value
-
-
-def _device_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    for tensor in _tensors([*args, *kwargs.values()]):
-        if tensor.is_cuda:
-            return tensor.device
-    return kwargs.get("device")
-
-
-@contextmanager
-def _random_stream(device: Any, generator: Any) -> Iterator[None]:
-    """Let the device's generator decide a random operator's values, and leave the CPU's generator as it is."""
-    if generator is None:
-        generator = torch.cuda.default_generators[torch.cuda._get_device_index(device, optional=True)]
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(hash((generator.initial_seed(), generator.get_offset())) % 2**32)
-        yield
+def _override_cuda_operators() -> None:
+    compiled = ctypes.CDLL(str(distribution("fake_cuda").locate_file("liboperators.so")))
+    kinds = {name: kind for kind, names in enumerate(KINDS, 1) for name in names}
+    for operator in _cuda_operators():
+        schema, kind = operator._schema, kinds.get(operator.overloadpacket.__name__, 0)
+        compiled.fake_cuda_override(schema.name.encode(), schema.overload_name.encode(), kind)
 
 
 def _host_view(tensor: Tensor) -> Tensor:
@@ -235,19 +120,7 @@ def _host_view(tensor: Tensor) -> Tensor:
     return view.set_(memory, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
-def _write(target: Any, value: Any) -> None:
-    """Results that serve only backward may have other sizes on the CPU. They are left out."""
-    if isinstance(target, _SEQUENCE):
-        for pair in zip(target, value, strict=True):
-            _write(*pair)
-    are_tensors = isinstance(target, Tensor) and isinstance(value, Tensor)
-    if are_tensors and target is not value and target.numel() == value.numel():
-        _host_view(target).copy_(value.reshape(target.shape))
-
-
-def _on_device(value: Any, device: Any) -> Any:
-    if not isinstance(value, Tensor) or value.is_cuda:
-        return value
+def _on_device(value: Tensor, device: torch.device) -> Tensor:
     result = torch.empty(value.shape, dtype=value.dtype, device=device)
-    _write(result, value)
+    _host_view(result).copy_(value)
     return result

@@ -56,9 +56,11 @@ void send(ncclComm *comm, int peer, const void *data, size_t size) {
 ncclResult_t receive(ncclComm *comm, int peer, void *data, size_t size) {
     std::string path = path_of(comm, peer, comm->rank, comm->received[peer]++);
     auto deadline = std::chrono::steady_clock::now() + TIMEOUT;
+    int pause = 1000;  // microseconds; it grows, so that a long wait takes little processor time
     while (!std::filesystem::exists(path)) {
         if (comm->is_aborted || std::chrono::steady_clock::now() > deadline) return ncclRemoteError;
-        usleep(1000);
+        usleep(pause);
+        pause = std::min(pause + pause / 4, 20000);
     }
     if (size_t found = std::filesystem::file_size(path); found != size) {
         fprintf(stderr, "fake NCCL: rank %d expects %zu bytes of rank %d, not %zu\n", comm->rank, size, peer, found);
