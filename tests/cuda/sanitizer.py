@@ -91,21 +91,25 @@ class Sanitizer:
 
 
 class _Synchronizations(_sanitizer.StreamSynchronizations):
-    """In PyTorch's class, each wait of the host takes a time that grows with the square of the number of streams."""
+    """Every stream follows the launches that the host has waited for.
+
+    PyTorch's class copies them to all streams at each wait, which takes long. This one looks them up.
+    """
+
+    def is_ordered_after(self, current_stream, seq_num, other_stream):
+        has_waited = super().is_ordered_after(current_stream, seq_num, other_stream)
+        return has_waited or seq_num <= self.host_sync_state[other_stream]
 
     def all_streams_wait_for_event(self, event):
         self._ensure_event_exists(event)
-        self._host_waits_for(self.recorded_sync_states[event])
+        self._state_wait_for_other(self.host_sync_state, self.recorded_sync_states[event])
 
     def all_streams_wait_for_stream(self, stream):
         self._ensure_stream_exists(stream)
-        self._host_waits_for(self.current_sync_states[stream])
+        self._state_wait_for_other(self.host_sync_state, self.current_sync_states[stream])
 
-    def _host_waits_for(self, launches):
-        """Every stream already follows the launches that the host has waited for, so it needs only the new ones."""
-        new = {stream: last for stream, last in launches.items() if last > self.host_sync_state[stream]}
-        for state in (self.host_sync_state, *self.current_sync_states.values()):
-            self._state_wait_for_other(state, new)
+    def _state_wait_for_other(self, state, other):
+        state.update({stream: last for stream, last in other.items() if last > state.get(stream, -1)})
 
 
 class _Mode(TorchDispatchMode):
@@ -125,16 +129,22 @@ class _Mode(TorchDispatchMode):
             return NotImplemented  # they call the operator again, with the tensors that they wrap
         outputs = operator(*args, **kwargs)
         if not _reads_only_shapes(operator):
-            self._check(operator._schema, args, kwargs, outputs)
+            self._check(operator, args, kwargs, outputs)
         return outputs
 
-    def _check(self, schema, args, kwargs, outputs):
+    def _check(self, operator, args, kwargs, outputs):
         read, written = set(), set(_storages(outputs))
-        for argument, value in _sanitizer.zip_arguments(schema, args, kwargs):
-            is_written = argument.alias_info is not None and argument.alias_info.is_write
-            (written if is_written else read).update(_storages(value))
+        is_written = _is_written_by_name(operator)
+        for name, value in (*zip(is_written, args, strict=False), *kwargs.items()):
+            (written if is_written[name] else read).update(_storages(value))
         if read or written:
-            self._sanitizer.check_launch(schema, read - written, written)
+            self._sanitizer.check_launch(operator._schema, read - written, written)
+
+
+@cache
+def _is_written_by_name(operator):
+    """For each argument, in their order."""
+    return {argument.name: argument.is_write for argument in operator._schema.arguments}
 
 
 @cache
@@ -145,7 +155,7 @@ def _reads_only_shapes(operator):
 
 def _storages(value):
     """PyTorch's mode knows a tensor by its first element. It would miss a race of a bucket with a gradient in it."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         for item in value:
             yield from _storages(item)
     elif type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda and value.numel():
