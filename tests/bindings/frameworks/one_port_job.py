@@ -3,11 +3,13 @@
 import copy
 import os
 import sys
+from importlib.metadata import version
 from importlib.util import find_spec
 
 import pytest
 import torch
 from torch import nn
+from torch.torch_version import TorchVersion
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 
 import kvstore
@@ -101,6 +103,9 @@ def check_weights_of_tokens(trainer_class, arguments_class, dataset=list, **opti
     shares = [order[rank::3] for rank in range(3)]
     for share, count in zip(shares, [1, 3, 15], strict=True):
         labels[share, 1 + count :] = -100
+    old_trainer = TorchVersion(version("transformers")) < "5.4"
+    if old_trainer:  # it counts each row's first label, which has no loss
+        labels[:, 0] = -100
     rows = [
         {"input_ids": tokens[n].tolist(), "labels": labels[n].tolist(), "attention_mask": [1] * 16} for n in range(12)
     ]
@@ -120,6 +125,8 @@ def check_weights_of_tokens(trainer_class, arguments_class, dataset=list, **opti
         trainer = trainer_class(
             model, arguments, default_data_collator, dataset(rows), processing_class=ByT5Tokenizer()
         )
+        if old_trainer:  # else it divides by the number of batches twice
+            trainer.accelerator.gradient_accumulation_steps = 1
         CompressionCallback(EXACT, share_data=True).attach(trainer)
         trainer.train()
         torch.testing.assert_close(flat(model), flat(wanted))

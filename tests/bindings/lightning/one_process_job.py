@@ -46,6 +46,8 @@ def check_one_device_trains_unchanged_with_a_warning():
             fit(callback, devices=1)
 
 
+# This process is itself a fork, of one whose imports may have looked for GPUs. Lightning then refuses to fork.
+@mock.patch("pytorch_lightning.strategies.launchers.multiprocessing._check_bad_cuda_fork", lambda: None)
 def check_forked_ranks_end_with_one_model():
     found = [fit(None, devices=2, strategy=STRATEGY)]
     for callback in (CompressionCallback(), LocalStepsCallback(2, outer_merge="mean")):

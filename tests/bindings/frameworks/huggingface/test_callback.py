@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -118,7 +119,9 @@ def test_a_trainer_that_has_caught_up_stops_at_the_last_step_of_the_job(callback
         trainer.train()
     assert (len(batches), trainer.state.global_step, trainer.model.bias.item()) == (2, 12, punctual.result())
     log, summary = trainer.state.log_history
-    assert (log["loss"], summary["train_loss"]) == (3, 3), "the skipped steps are not part of the mean"
+    assert log["loss"] == 3, "the skipped steps are not part of the mean"
+    divides_by_all_steps = torch.torch_version.TorchVersion(version("transformers")) < "5.4"  # as after any resume
+    assert summary["train_loss"] == (0.5 if divides_by_all_steps else 3)
 
 
 def test_a_periodic_checkpoint_resumes_exactly(callback: Any, make_job: Any, tmp_path: Path) -> None:

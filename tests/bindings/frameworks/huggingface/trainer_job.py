@@ -234,7 +234,8 @@ def check_attaching_again_or_to_the_next_trainer_changes_nothing():
 def check_a_trial_saves_in_its_own_directory():
     trainer = trainer_for(local_steps(), model=Small(), name="search", max_steps=1, save_steps=1)
     trainer._get_output_dir = lambda trial: f"search/run-{trial['number']}"
-    trainer.train(trial={"number": 7})
+    with mock.patch("transformers.integrations.hp_params", dict):  # the real one needs Ray Tune for such a trial
+        trainer.train(trial={"number": 7})
     assert list(Path("search/run-7/checkpoint-1").glob("local_steps*"))
 
 

@@ -4,6 +4,7 @@ import os
 import pkgutil
 from unittest import mock
 
+import accelerate
 import pytest
 import torch
 import torch.distributed as dist
@@ -12,6 +13,7 @@ from datasets import Dataset
 from peft import LoraConfig
 from probes import add_callbacks, run_checks, same_on_all_ranks, warnings_logged, weights
 from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.torch_version import TorchVersion
 from trainer_job import Small, Watch, trainer_for
 from trl import (
     DPOConfig,
@@ -200,7 +202,10 @@ def check_a_training_step_gathers_within_the_replica_on_request():
 def check_a_trainer_that_indexes_by_rank_gathers_from_all():
     trainer = gathering(Indexing)
     assert_gathers_from_all_and_says_so(trainer)
-    assert trainer.found == results_over(range(3))
+    expected = results_over(range(3))
+    if TorchVersion(accelerate.__version__) < "1.12":  # its own `reduce` takes "max" for "sum"
+        expected["reduce"][2] = expected["reduce"][0]
+    assert trainer.found == expected
 
 
 def check_a_model_that_indexes_by_rank_gathers_from_all():
