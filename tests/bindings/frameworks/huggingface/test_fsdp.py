@@ -1,10 +1,15 @@
 """FSDP2 under the Trainer and accelerate: the choice of a mesh, and the job of this folder."""
 
+from importlib.metadata import version
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
-pytest.importorskip("peft", reason="pip install '.[huggingface]' in a clone")
+if not find_spec("peft"):
+    pytest.skip("pip install '.[huggingface]' in a clone", allow_module_level=True)
+
+from torch.torch_version import TorchVersion
 
 from kvstore.bindings.accelerate.mesh import mesh_shape, remedy
 from tests.bindings.frameworks.scenarios import assert_passes, scenarios_of
@@ -12,16 +17,19 @@ from tests.bindings.torch.local_steps.test_sharded import launch, results
 from tests.launched import run_ranks
 
 pytestmark = pytest.mark.slow
+needs_fsdp2 = pytest.mark.skipif(TorchVersion(version("accelerate")) < "1.12", reason="FSDP2 needs accelerate 1.12")
 
 JOB = Path(__file__).with_name("fsdp_job.py")
 LAUNCHED_JOB = Path(__file__).with_name("fsdp_launched_job.py")
 
 
+@needs_fsdp2
 @scenarios_of(JOB)
 def test_two_machines_of_two_ranks(scenario, request, preloaded):
     assert_passes(request, JOB, lambda arguments, folder: run_ranks([*preloaded, *arguments], folder, 4, 600), 4)
 
 
+@needs_fsdp2
 @scenarios_of(LAUNCHED_JOB)
 def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded):
     def start(arguments, folder):
@@ -30,6 +38,7 @@ def test_launched_machines_of_two_and_three_ranks(scenario, request, preloaded):
     assert_passes(request, LAUNCHED_JOB, start, 5)
 
 
+@needs_fsdp2
 def test_a_launched_trainer_resumes_every_shard_from_a_periodic_checkpoint(tmp_path, preloaded):
     options = ["-n", "2", "--checkpoint-dir", str(tmp_path / "checkpoints"), "--checkpoint-every", "2"]
     for run in ("first", "second"):
