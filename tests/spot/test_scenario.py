@@ -22,8 +22,7 @@ EVENTS = (
 
 @needs_root
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_job_survives_a_preemption_a_join_and_a_reboot(loop, python, tmp_path, monkeypatch):
-    monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
+def test_a_job_survives_a_preemption_a_join_and_a_reboot(loop, python, tmp_path):
     outcome = driver.run(Plan(loop, sizes=(2, PYTHON, 2), epochs=3, events=EVENTS), tmp_path, python)
 
     assert checks.violations(outcome) == [], checks.summary(outcome)
@@ -41,7 +40,7 @@ def test_a_job_survives_a_preemption_a_join_and_a_reboot(loop, python, tmp_path,
 def test_the_same_script_runs_under_torchrun(loop, python, tmp_path):
     plan, history = Plan(loop, sizes=(2,), epochs=1), History(tmp_path)
     Gate(plan.epochs, plan.settings, step=driver.NO_LIMIT, may_finish=True).write(tmp_path)
-    variables = os.environ | environment(tmp_path) | {MACHINE: "0", "KVSTORE_KERNELS": "numpy"}
+    variables = os.environ | environment(tmp_path) | {MACHINE: "0"}
     command = driver.training_command(loop, 2, python)
     subprocess.run(command, cwd=tmp_path, env=variables, timeout=driver.STUCK, check=True)
 
@@ -53,8 +52,7 @@ def test_the_same_script_runs_under_torchrun(loop, python, tmp_path):
 
 
 @needs_root
-def test_a_short_soak(python, tmp_path, monkeypatch):
-    monkeypatch.setenv("KVSTORE_KERNELS", "numpy")
+def test_a_short_soak(python, tmp_path):
     plan = plan_of(43, 3)
     assert [event.kind for event in plan.events] == ["nan", "freeze", "join", "leave"], "choose another seed"
     outcome = driver.run(plan, tmp_path, python)

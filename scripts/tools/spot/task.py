@@ -39,11 +39,9 @@ def make_dataset() -> list[dict[str, Any]]:
     """In the tiny task, the first two tokens of a sample are its index. The others count upwards."""
     if _GATE.pretrained:
         return _pretrained_rows("train")
-    rows = []
-    for index in range(SAMPLES):
-        tokens = torch.tensor([index // VOCABULARY, *((index + offset) % VOCABULARY for offset in range(7))])
-        rows.append({"input_ids": tokens, "labels": tokens})
-    return rows
+    indices = torch.arange(SAMPLES).unsqueeze(1)
+    tokens = torch.cat([indices // VOCABULARY, (indices + torch.arange(7)) % VOCABULARY], dim=1)
+    return [{"input_ids": row, "labels": row} for row in tokens]
 
 
 def make_held_out() -> list[dict[str, Any]]:
