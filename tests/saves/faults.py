@@ -137,9 +137,13 @@ class Disk:
         return call
 
     def _path_here(self, target: Any, directory: int | None = None) -> Path | None:
-        base = Path.cwd() if directory is None else Path(f"/proc/self/fd/{directory}").readlink()
-        path = Path(f"/proc/self/fd/{target}").readlink() if isinstance(target, int) else base / os.fsdecode(target)
-        return path if path.is_relative_to(self.folder) else None
+        if isinstance(target, int):
+            path = Path(f"/proc/self/fd/{target}").readlink()
+        elif directory is None:
+            path = (target if isinstance(target, Path) else Path(os.fsdecode(target))).absolute()
+        else:
+            path = Path(f"/proc/self/fd/{directory}").readlink() / os.fsdecode(target)
+        return path if f"{path}/".startswith(f"{self.folder}/") else None  # `is_relative_to` is slow
 
     def _before(self, operation: str, target: Any, directory: int | None = None) -> None:
         if (path := self._path_here(target, directory)) is None:
