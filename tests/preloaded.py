@@ -52,16 +52,13 @@ NAMESPACES = [Path("/proc/self/ns", kind) for kind in ("net", "uts", "mnt") if P
 
 
 @contextmanager
-def python(folder: Path, imports: str = "") -> Iterator[list[str]]:
-    """The command that runs a program, or `-m` and a module, while the block lasts; `folder` is for its socket.
-
-    `imports` are statements that precede all programs, besides those of `ALWAYS` and `ON_DEMAND`.
-    """
+def python(folder: Path) -> Iterator[list[str]]:
+    """The command that runs a program, or `-m` and a module, while the block lasts; `folder` is for its socket."""
     path = str(folder / "socket")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        command = [sys.executable, __file__, str(listener.fileno()), imports]
+        command = [sys.executable, __file__, str(listener.fileno())]
         environment = {**os.environ, "OMP_NUM_THREADS": "1"}
         server = subprocess.Popen(command, stdin=subprocess.PIPE, pass_fds=[listener.fileno()], env=environment)
     with server:  # it ends when its input does
@@ -79,12 +76,11 @@ def hand_over(path: str, arguments: list[str]) -> int:
         return int.from_bytes(connection.recv(1) or b"\1", "big")
 
 
-def preload(program: Path, imports: str) -> None:
-    """Import `ALWAYS`, the `imports`, and what `ON_DEMAND` has for this one."""
+def preload(program: Path) -> None:
+    """Import `ALWAYS`, and what `ON_DEMAND` has for this one."""
     known = len(sys.modules)
     for name in ALWAYS:
         importlib.import_module(name)
-    exec(imports, {})
     text = program.read_text() if program.suffix == ".py" and program.is_file() else ""
     for statement, pattern in ON_DEMAND.items():
         if re.search(rf"^\s*(from|import) .*({pattern})", text, re.MULTILINE):
@@ -98,7 +94,7 @@ def preload(program: Path, imports: str) -> None:
         inspect.modulesbyfile["<frozen runpy>"] = "runpy"
 
 
-def serve(listener: socket.socket, imports: str) -> list[str]:
+def serve(listener: socket.socket) -> list[str]:
     """Fork a process for each program that is handed over. Returns in that process, with the arguments."""
     sys.path[0] = str(Path(__file__).parents[1])  # beside this file is a folder `kvstore` too
     gc.disable()  # imports make next to no garbage
@@ -113,7 +109,7 @@ def serve(listener: socket.socket, imports: str) -> list[str]:
         except (OSError, ValueError):  # who asked was killed
             _close(connection, files)
             continue
-        preload(Path(folder, arguments[0]), imports)
+        preload(Path(folder, arguments[0]))
         gc.freeze()  # else each program's collections would walk, and so copy, all that was imported
         if os.fork() == 0:
             gc.set_threshold(GC_THRESHOLD)
@@ -235,6 +231,6 @@ def _run(arguments: list[str]) -> Any:
 
 if __name__ == "__main__":
     if sys.argv[1].isdigit():
-        names = run(serve(socket.socket(fileno=int(sys.argv[1])), sys.argv[2]))
+        names = run(serve(socket.socket(fileno=int(sys.argv[1]))))
     else:
         sys.exit(hand_over(sys.argv[1], sys.argv[2:]))

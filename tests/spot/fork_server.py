@@ -7,12 +7,13 @@ import os
 import socket
 import sys
 
-import lightning.pytorch  # noqa: F401
 import numpy as np
+from lightning import pytorch  # noqa: F401
 from peft import PeftModel  # noqa: F401
 from transformers import AutoModelForCausalLM, LlamaForCausalLM, Trainer  # noqa: F401
 from trl import SFTTrainer  # noqa: F401
 
+from kvstore.bindings import accelerate, huggingface, lightning  # noqa: F401
 from kvstore.compression.kernels.cpu import outer
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.local_steps.spectral import flatten_spectrum
@@ -37,4 +38,4 @@ if conversions := sys.modules.get("transformers.conversion_mapping"):
 
 listener = socket.create_server(sys.argv[1], family=socket.AF_UNIX)
 os.write(1, b"listening\n")
-names = preloaded.run(preloaded.serve(listener, "from kvstore.bindings import accelerate, huggingface, lightning"))
+names = preloaded.run(preloaded.serve(listener))
