@@ -18,6 +18,7 @@ def test_the_table_of_settings_is_current_and_complete():
 
 def test_the_declared_minimums_are_the_oldest_tested_versions():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    declared = dict(line.split(">=") for extra in ("torch", "huggingface", "lightning") for line in extras[extra])
+    frameworks = ("torch", "huggingface", "lightning", "trl")
+    declared = dict(line.split(">=") for extra in frameworks for line in extras[extra])
     tested = re.findall(r"^\| (\w+) \| ([\d.]+) \|", (ROOT / "docs/reference/versions.md").read_text(), re.MULTILINE)
     assert declared == dict(tested)
