@@ -94,7 +94,9 @@ def test_workers_beside_vacant_slots_follow_a_fixed_order_roughly(make_job):
 def test_a_loader_that_prefetches_whole_epochs_still_trains_for_two(make_job):
     def work(store):
         batches = BatchSampler(SequentialSampler(DATA), 10, drop_last=False)
-        return train(*start(DataLoader(DATA, batch_sampler=batches, num_workers=1, prefetch_factor=256), store))
+        # A fork from this thread would hang as it frees process groups that earlier tests left in the main thread.
+        workers = {"num_workers": 1, "multiprocessing_context": "spawn", "timeout": 300}
+        return train(*start(DataLoader(DATA, batch_sampler=batches, prefetch_factor=256, **workers), store))
 
     (seen,) = make_job(8, max_workers=8, initial_workers=1, min_workers=1).parallel(work)
     assert len(set(seen)) == 120 and 240 <= len(seen) <= 250
