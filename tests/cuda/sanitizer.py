@@ -40,6 +40,9 @@ class Sanitizer:
         )
         _sanitizer.traceback = SimpleNamespace(StackSummary=_Stack, walk_stack=traceback.walk_stack)
         torch._C._activate_gpu_trace()
+        for name, member in vars(torch.cuda._gpu_trace).items():
+            if name.endswith("Callbacks"):  # importing `_sanitizer` has registered a second handler, which nobody reads
+                member.callback_list.clear()
         for name in dir(torch.cuda._gpu_trace):
             # A stream becomes known at its first use. PyTorch creates over a hundred, and each slows every wait down.
             if name.startswith("register_callback_for_") and not name.endswith("stream_creation"):
