@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import os
 import random
 import re
@@ -24,14 +23,14 @@ import pytest
 from kvstore.runtime.thread import avoid_preempting
 from kvstore.server.process import MALLOC_ENVIRONMENT
 from scripts.tools.fake_cuda import counters
-from tests.preloaded import GC_THRESHOLD, SEED, python
+from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER, SEED, imports, server
 
 QUICK = "not slow and not gpu"
 """What `scripts/test` selects by default."""
 NOT_QUICK = re.compile(r"^pytestmark = (.|\n )*pytest\.mark\.(slow|gpu)", re.MULTILINE)
 """Matches a file that has no quick test."""
-PRELOADED = "GRADKV_TEST_PRELOADED"
-"""Has the command of the fixture `preloaded`, as JSON."""
+PYTORCH_SERVER = "GRADKV_TEST_PYTORCH_SERVER"
+"""The variable with the socket of the fork server for the fixture `preloaded`."""
 LONG = ("scripts", "spot", "saves", "combinations", "cuda", "server/command", "server/launch")
 """Folders whose tests come first, so that at the end no process waits for another's last file."""
 MANY_SEEDS = 2
@@ -39,11 +38,12 @@ MANY_SEEDS = 2
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Choose the seed and start what `preloaded` is for, once for all processes of xdist, which inherit variables."""
+    """Choose the seed and start the fork servers, once for all processes of xdist, which inherit variables."""
     gc.set_threshold(GC_THRESHOLD)
     if "PYTEST_XDIST_WORKER" not in os.environ:
         os.environ[SEED] = str(choose_seed(os.environ.pop("KVSTORE_TEST_SEED", "")))  # workers would warn of that name
-        path = str(config.rootpath), os.environ.get("PYTHONPATH")  # the tests' programs import from `tests` too
+        # The tests' programs import from `tests` too.
+        path = str(config.rootpath), str(config.rootpath / "tests/preloaded/site"), os.environ.get("PYTHONPATH")
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         # Both are inherited, and save processor time. Where cores are scarce, a thread of gloo that preempts the owner
         # of its lock spins. By default, malloc maps every large array afresh.
@@ -53,7 +53,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ["KVSTORE_STATE_DIR"] = str(Path(folder) / "state")  # no test writes into the user's home
-        os.environ[PRELOADED] = json.dumps(stack.enter_context(python(Path(folder))))
+        os.environ[PYTORCH_SERVER] = stack.enter_context(server.started(imports.pytorch))
+        if sys.platform == "linux":  # elsewhere a relay would not find its parent
+            os.environ[GRADKV_SERVER] = stack.enter_context(server.started(imports.gradkv))
     if getattr(config.option, "hypothesis_seed", "") is None:
         from hypothesis import settings
 
@@ -126,7 +128,16 @@ def preloaded() -> list[str]:
     """The command that runs a program in Python with PyTorch loaded, for the price of one import for all of them."""
     if find_spec("torch") is None:
         pytest.skip("PyTorch is not installed: scripts/test installs it")
-    return list(json.loads(os.environ[PRELOADED]))
+    return server.client_command(os.environ[PYTORCH_SERVER])
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Apply the mark `fresh_processes`, also to the jobs that the test's fixtures start."""
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("fresh_processes"):
+            patch.delenv(GRADKV_SERVER, raising=False)
+        return (yield)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

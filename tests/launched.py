@@ -25,8 +25,8 @@ ROOT = Path(__file__).resolve().parents[1]
 GRADKV = [sys.executable, "-m", "kvstore.server"]
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
 TOKEN = r"gradkv\d+_\S+"
-VARIABLES = {"KVSTORE_KERNELS": "numpy", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-"""For small jobs on one host. Other kernels than NumPy's take longer to load than such a job trains."""
+VARIABLES = {"KVSTORE_KERNELS": "numba", "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+"""For small jobs on one host. The fork servers have loaded these kernels."""
 
 
 class Command:
@@ -117,10 +117,10 @@ def torchrun(python, processes):
     return [*python, "-m", "torch.distributed.run", *options, *python]
 
 
-def run(*command: str, timeout: float = 300, kernels: str = "numpy", folder: Path = ROOT) -> str:
+def run(*command: str, timeout: float = 300, kernels: str = "numba", folder: Path = ROOT) -> str:
     """The output of a script that starts a job in `folder`; it has to end well, within `timeout` seconds.
 
-    `kernels`: others than NumPy's take each process two seconds of processor time to load.
+    `kernels`: with "auto", tensors on a GPU are encoded there.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("DMLC_", "KVSTORE_"))}
     process = subprocess.Popen(

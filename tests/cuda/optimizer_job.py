@@ -17,7 +17,6 @@ from kvstore.bindings.torch import DistributedOptimizer, Trainer, comm_hook
 from kvstore.bindings.torch.communication.store import BindingKeys
 from kvstore.bindings.torch.hierarchy import gpus, reductions
 from kvstore.bindings.torch.optimizer import exchange
-from kvstore.compression.kernels.choose import host_folder
 from scripts.tools.fake_cuda import counters
 from tests.bindings.frameworks.scenarios import run_scenarios
 from tests.cuda.threads import watch_new_threads
@@ -287,7 +286,6 @@ dist.init_process_group("nccl", timeout=TIMEOUT)
 threads_on_gpu = watch_new_threads()
 kv = kvstore.create("dist_sync")
 kv.expect_identical_pushes()  # that check would wait once
-host_folder()  # the host keeps the kernels that load fastest
 os.environ["KVSTORE_KERNELS"] = "auto"
 exchange.FUSED = 1
 BindingKeys(kv)  # the first binding's compression would be the default of all scenarios

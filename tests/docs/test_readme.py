@@ -12,6 +12,8 @@ from kvstore.server.measure.plan import RULE
 from tests.docs.markdown import python_blocks
 from tests.launched import run_program
 
+pytestmark = pytest.mark.fresh_processes
+
 README = Path(__file__).resolve().parents[2] / "README.md"
 PROGRAM = re.compile(r"# (?:train\.py +)?(.+ train\.py)\n((?s:.*))")
 PROGRAMS = [found.groups() for found in map(PROGRAM.match, python_blocks(README.read_text())) if found]

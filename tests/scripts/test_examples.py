@@ -110,7 +110,7 @@ def test_finetune_improves_a_pretrained_model_under_torchrun(preloaded: list[str
     (tmp_path / "book.txt").write_text(BOOK)
     line = "torchrun --nproc-per-node 2 train.py"
     arguments = ["book.txt", "--steps", "6", "--sync-every", "6"]
-    output = run_program(line, FINETUNE, preloaded, *arguments, kernels="numba", folder=tmp_path)
+    output = run_program(line, FINETUNE, preloaded, *arguments, folder=tmp_path)
     before, after = held_out_losses(output)
     assert after < before - 0.05 < 5  # an untrained model has a loss of 10.8
 

@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 WORKERS, SERVERS, ROUNDS = 16, 4, 1000
 

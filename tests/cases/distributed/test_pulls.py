@@ -65,6 +65,7 @@ def rounds_after_a_load(path: str) -> Any:
 
 
 @pytest.mark.parametrize("optimizer", [True, False])
+@pytest.mark.fresh_processes
 def test_all_ranks_hold_the_same_bits_also_in_a_resumed_run(run_here: Any, tmp_path: Any, optimizer: bool) -> None:
     env = {**CHUNKS, "PYTHONHASHSEED": "0"}
     path = str(tmp_path / "saved")

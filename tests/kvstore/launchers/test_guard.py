@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.launchers import guard
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 # Ignores SIGTERM; says when it is ready.
 STUBBORN = """

@@ -58,6 +58,7 @@ def child(endpoint: str, mode: str) -> Iterator["subprocess.Popen[bytes]"]:
         process.wait()
 
 
+@pytest.mark.fresh_processes
 def test_a_stopped_process_is_cut_off_and_comes_back(make: Make) -> None:
     server = make(QUICK)
     with child(server.bind("tcp://127.0.0.1:0"), "echo") as process:

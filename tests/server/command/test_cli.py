@@ -28,6 +28,8 @@ from kvstore.server.cli import cli
 from kvstore.server.launch.plan import Plan
 from kvstore.shared_types import Role
 
+pytestmark = pytest.mark.fresh_processes
+
 JOB = {"DMLC_PS_ROOT_URI": "127.0.0.1", "DMLC_PS_ROOT_PORT": "4711", "DMLC_NUM_WORKER": "2", "DMLC_NUM_SERVER": "1"}
 
 

@@ -192,6 +192,7 @@ def test_join_gives_up_after_the_timeout(commands, port):
     assert f"giving up after 1 s: cannot reach the launcher at 127.0.0.1:{port}: " in printed
 
 
+@pytest.mark.fresh_processes
 def test_tools_and_a_replaced_scheduler_are_reached_through_the_port(commands, port):
     secret, program = "chosen by the user", f"{PAUSES}        kv.barrier()"
     launcher, token = commands.launch(f"--host 127.0.0.1:{port} --max-restarts 1", program, KVSTORE_SECRET=secret)
@@ -212,6 +213,7 @@ def test_tools_and_a_replaced_scheduler_are_reached_through_the_port(commands, p
     assert "lost" not in launcher.printed.splitlines()[-1]
 
 
+@pytest.mark.fresh_processes
 def test_only_one_port_listens_beyond_loopback(commands):
     """Nobody dials the address in --host: it is reserved for documentation, and `join` overrides it."""
     variables = {"DMLC_NODE_HOST": "203.0.113.7", "KVSTORE_BIND_HOST": "0.0.0.0"}

@@ -130,6 +130,7 @@ def child(parent: Command, role: str) -> psutil.Process:
 
 
 @pytest.mark.slow
+@pytest.mark.fresh_processes
 def test_a_joined_worker_comes_back_until_the_job_is_stopped(tmp_path: Path) -> None:
     with job(WAITS, "--max-restarts", "2", "--checkpoint-dir", str(tmp_path), "--checkpoint-every", "2") as (
         launcher,

@@ -13,7 +13,7 @@ from scripts.bench.network import FIRST, Network, execute, hosts, inside, made
 from tests.launched import GRADKV, TOKEN, Commands, reserved_port
 from tests.scripts.test_network import needs_root
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 # Every step adds 1, so the weights count the steps. It trains until the file `done` exists.
 PROGRAM = """

@@ -16,6 +16,8 @@ import pytest
 from kvstore.server.launch.log_file import piped_log_files
 from kvstore.server.launch.output import Sink
 
+pytestmark = pytest.mark.fresh_processes
+
 GRADKV = [sys.executable, "-m", "kvstore.server"]
 WORKER = """
 import os, pathlib, sys, numpy, kvstore

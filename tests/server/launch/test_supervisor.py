@@ -31,6 +31,8 @@ from kvstore.server.launch.supervisor import supervise
 from kvstore.shared_types import MUST_RESTART, Role
 from tests.server.launch.jobs import NOT_STARTED, SCHED, W0, status
 
+pytestmark = pytest.mark.fresh_processes
+
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]
 

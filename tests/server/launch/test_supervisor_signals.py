@@ -16,7 +16,7 @@ import pytest
 
 from kvstore.server.launch.plan import Plan
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 Planner: TypeAlias = Callable[..., Plan]
 Living: TypeAlias = Callable[[str], list[psutil.Process]]

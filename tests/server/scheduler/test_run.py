@@ -26,7 +26,7 @@ from kvstore.server.scheduler import run as run_module
 from kvstore.server.scheduler.run import run_scheduler
 from kvstore.shared_types import Frame, Role
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 DEADLINE = 60.0
 """Seconds after which a test gives up; nothing here takes a quarter of it."""

@@ -180,6 +180,7 @@ def hold() -> Any:
         return float(value.min())
 
 
+@pytest.mark.fresh_processes
 def test_two_jobs_at_once_with_fixed_and_with_free_ports(run_job: Any) -> None:
     root, *ports = free_ports(21)
     options = ["--dashboard", "off", "--port", str(root), "--server-env", f"KVSTORE_PORT={ports[0]}-{ports[-1]}"]

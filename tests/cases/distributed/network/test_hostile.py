@@ -43,6 +43,8 @@ from kvstore.network.wire import Wire
 from kvstore.server.status.ask import ask_job, ask_status
 from kvstore.shared_types import Limits, Role
 
+pytestmark = pytest.mark.fresh_processes
+
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     FOLDER: Path = None  # type: ignore[assignment]
     await_file: Any = None

@@ -17,6 +17,7 @@ if TYPE_CHECKING:  # of the prelude that every worker's script begins with
 
 SIZE = 4_000_000
 pytestmark = [
+    pytest.mark.fresh_processes,
     pytest.mark.slow,
     pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files without names"),
 ]

@@ -20,7 +20,7 @@ from kvstore.config import Config
 from kvstore.network.zmq import ZmqTransport
 from tests.cases.conftest import PATIENCE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 
 def tls_hello():

@@ -14,7 +14,7 @@ import pytest
 
 import kvstore
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     caught: Any = None

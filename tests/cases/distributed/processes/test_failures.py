@@ -16,7 +16,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.format import read_checkpoint
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 if TYPE_CHECKING:  # of the prelude that every worker's script begins with
     from pathlib import Path

@@ -107,6 +107,7 @@ end.recv(1)
 """
 
 
+@pytest.mark.fresh_processes
 def test_the_relay_of_a_killed_process_tells_the_peer_and_exits(stack):
     address, far = gateway(stack, timeout=600.0)
     with subprocess.Popen([sys.executable, "-c", CHILD, SECRET, str(address[1])]) as child:

@@ -25,7 +25,7 @@ import pytest
 from tests.launched import GRADKV, Commands, reserved_port
 from tests.server.command.ssh.test_jobs import TRAINS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 SECOND = Path(os.environ.get("GRADKV_TEST_OPENSSH") or Path(__file__).parents[4] / ".venv-openssh") / "bin"
 PATHS = {"system": f"{os.environ['PATH']}:/usr/sbin"}

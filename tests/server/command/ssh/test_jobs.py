@@ -17,7 +17,7 @@ from tests.scripts.test_network import needs_root
 from tests.server.command.ssh.sshd import DIRECT_PORT, machines_with_sshd
 from tests.server.command.test_elastic import PROGRAM as ELASTIC
 
-pytestmark = [needs_root, pytest.mark.slow]
+pytestmark = [pytest.mark.fresh_processes, needs_root, pytest.mark.slow]
 
 ARGUMENTS = ["two words", "", "it's", '"', "$HOME `id` *", "a\nb", "\\", "!x", "--", "é\udcff"]
 SECRET = "the-secret-of-this-test"

@@ -25,7 +25,7 @@ from tests.server.command.stop.jobs import (
     until,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 LAUNCH = [*GRADKV, "launch", "-n", "2", "--dashboard", "off"]
 
 

@@ -20,7 +20,7 @@ from tests.server.command.stop.jobs import (
 )
 from tests.server.command.stop.slurm import slurm_cluster
 
-pytestmark = [pytest.mark.slow, needs_root]
+pytestmark = [pytest.mark.fresh_processes, pytest.mark.slow, needs_root]
 SCRIPT = Path(__file__).resolve().parents[4] / "deploy/slurm.sbatch"
 
 

@@ -1,0 +1,15 @@
+"""Fork servers, which spare the processes of a job their imports: these cost more CPU time than a short training.
+
+A server imports once, and forks for each program. The process that was started to run the program is its `client`.
+
+- The fixture `preloaded` is the command of a client of the server that has PyTorch and the frameworks.
+- gradkv starts its own processes by `sys.executable`. `site/sitecustomize.py` makes them clients of a smaller server,
+  except in tests that are marked `fresh_processes`.
+"""
+
+SEED = "GRADKV_TEST_SEED"
+"""The variable by which tests/conftest.py passes the run's seed to other processes."""
+GRADKV_SERVER = "GRADKV_TEST_FORK_SERVER"
+"""The variable with the socket of the server for gradkv's own processes. Without it they start as usual."""
+GC_THRESHOLD = 50_000
+"""New objects between two garbage collections. With Python's default, imports and simulations collect all the time."""
