@@ -31,8 +31,12 @@ NOT_QUICK = re.compile(r"^pytestmark = (.|\n )*pytest\.mark\.(slow|gpu)", re.MUL
 """Matches a file that has no quick test."""
 PYTORCH_SERVER = "GRADKV_TEST_PYTORCH_SERVER"
 """The variable with the socket of the fork server for the fixture `preloaded`."""
-LONG = ("scripts", "spot", "saves", "combinations", "cuda", "server/command", "server/launch")
-"""Folders whose tests come first, so that at the end no process waits for another's last file."""
+FIRST = (
+    "cuda", "saves", "combinations", "server/command", "scripts", "server/launch", "spot", "cases/distributed",
+    "kvstore/network", "kvstore/launchers", "server/scheduler", "server/status", "bindings", "resume",
+)  # fmt: skip
+"""Folders whose tests come first, in this order, so that no core is idle. Those that mostly wait run beside the long
+ones that compute: saves, scripts and spot. Short files are left for the end."""
 MANY_SEEDS = 2
 """Of a test that is repeated for many values of `seed`, so many are quick, and the others slow."""
 
@@ -170,9 +174,15 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     _mark_further_seeds_as_slow(items)
-    long = tuple(f"tests/{folder}/" for folder in LONG)
-    items.sort(key=lambda item: not item.nodeid.startswith(long))  # a file's tests stay together: they may share a job
+    items.sort(key=_place_in_order)  # a file's tests stay together: they may share a job
     gc.freeze()  # thousands of collected tests would be searched for garbage again and again
+
+
+def _place_in_order(item: pytest.Item) -> int:
+    for place, folder in enumerate(FIRST):
+        if item.nodeid.startswith(f"tests/{folder}/"):
+            return place
+    return len(FIRST)
 
 
 def _mark_further_seeds_as_slow(items: list[pytest.Item]) -> None:
