@@ -11,6 +11,7 @@ from functools import cache
 from importlib import import_module
 
 GRADKV = (
+    "encodings.idna",  # by getaddrinfo
     "kvstore.distributed.store",
     "kvstore.factory",
     "kvstore.launchers.startup",
@@ -30,6 +31,7 @@ PYTORCH = (
     "pytest",
     "sklearn.datasets",
     "torch._dynamo",  # by the first step of an optimizer
+    "torch.distributed.algorithms.ddp_comm_hooks",
     "torch.distributed.checkpoint.state_dict",
     "torch.distributed.fsdp",
     "torch.distributed.optim",
@@ -44,7 +46,6 @@ HUGGING_FACE = (
     "kvstore.bindings.accelerate",
     "kvstore.bindings.huggingface",
 )
-LIGHTNING = ("lightning", "kvstore.bindings.lightning")
 CODECS = ("auto", "2bit", "eden", "fp16", "int8", "qsgd", "topk")
 
 
@@ -61,14 +62,14 @@ def pytorch(program):
         if re.search("transformers|huggingface|accelerate|peft", lines):
             _load_hugging_face()
         if "lightning" in lines:
-            _import(*LIGHTNING)
+            _import("lightning")  # without our binding, which a program may need for `pytorch_lightning`
 
 
 def trl(program):
     """With all other frameworks. TRL patches them, so it has a server of its own."""
     _load_pytorch()
     _load_hugging_face()
-    _import(*LIGHTNING, "trl.trainer.sft_trainer")
+    _import("lightning", "kvstore.bindings.lightning", "trl.trainer.sft_trainer")
 
 
 def load_kernels():

@@ -66,5 +66,5 @@ def test_files_that_measure_or_stop_processes_use_the_mark():
     """Without it they would measure a client, and pass whatever the program does."""
     for path in (ROOT / "tests").rglob("test_*.py"):
         text = path.read_text()
-        if re.search(r"memory_info|num_fds|net_connections|SIGSTOP|\.suspend\(|PYTHONHASHSEED", text):
+        if re.search(r"memory_info|num_fds|net_connections|SIGSTOP|\.suspend\(|\.children\(r|PYTHONHASHSEED", text):
             assert "fresh_processes" in text, path

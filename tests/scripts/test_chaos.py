@@ -17,6 +17,8 @@ from scripts.bench.network import inside, made
 from scripts.tools import chaos
 from tests.scripts.test_network import needs_root
 
+pytestmark = pytest.mark.fresh_processes
+
 
 def test_a_seed_gives_the_same_faults() -> None:
     first, again, other = (

@@ -131,6 +131,7 @@ def ray():
 
 
 @pytest.mark.parametrize("launcher", [launch, torchrun, slurm, ray])
+@pytest.mark.fresh_processes
 def test_a_job_survives_its_scheduler_and_a_server(launcher, tmp_path, monkeypatch, capfd):
     (tmp_path / "tmp").mkdir()
     (tmp_path / "plugin.py").write_text(MODULE)

@@ -1,9 +1,10 @@
 """Hands gradkv's own processes and plain workers to a fork server. tests/conftest.py puts this on PYTHONPATH."""
 
+import gc
 import os
 import sys
 
-from tests.preloaded import GRADKV_SERVER
+from tests.preloaded import GC_THRESHOLD, GRADKV_SERVER
 
 
 def belongs_to_a_job(arguments):
@@ -16,7 +17,9 @@ def belongs_to_a_job(arguments):
     return False
 
 
-if GRADKV_SERVER in os.environ and belongs_to_a_job(sys.orig_argv[1:]):
-    from tests.preloaded.client import hand_over
+if GRADKV_SERVER in os.environ:
+    gc.set_threshold(GC_THRESHOLD)
+    if belongs_to_a_job(sys.orig_argv[1:]):
+        from tests.preloaded.client import hand_over
 
-    hand_over(os.environ[GRADKV_SERVER], sys.orig_argv[1:])
+        hand_over(os.environ[GRADKV_SERVER], sys.orig_argv[1:])

@@ -112,6 +112,7 @@ def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
     assert "rank 0 resumes" not in caplog.text
 
 
+@pytest.mark.fresh_processes
 def test_a_job_that_loses_a_server_and_then_a_worker_ends_bit_for_bit(
     make_job: Any, run_job: Any, preloaded: list[str]
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.fresh_processes]
 
 tell: Any = None
 wait_for: Any = None  # of the prelude that every worker's script begins with
