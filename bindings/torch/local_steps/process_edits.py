@@ -49,10 +49,11 @@ class ProcessEdits:
         optimizers.observe(self)
 
     def before_step(self, optimizer: Optimizer) -> None:
+        """Ignore the optimizers of other models: they may be stepping in another thread."""
         if self._parameters.names_in(optimizer) or self._optimizers.copies.masters_of(optimizer):
             self._steps_since_optimizer = 0
-        self._edits.before_step(optimizer)
-        self._report_updates()
+            self._edits.before_step(optimizer)
+            self._report_updates()
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._edits.after_step(optimizer)

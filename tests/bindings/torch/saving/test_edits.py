@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import logging
+import threading
 from functools import partial
 
 import pytest
@@ -26,6 +27,7 @@ from kvstore.bindings.torch import (  # noqa: E402
     Trainer,
     broadcast_parameters,
 )
+from kvstore.bindings.torch.edits import Edits  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
@@ -242,6 +244,17 @@ def test_weights_loaded_late_are_neither_compressed_nor_accelerated(make_job, bi
         return run.train(12, own_data=True).weights()
 
     assert_same(*(make_job(2, 1).parallel(partial(train, late=late)) for late in (True, False)))
+
+
+def test_an_optimizer_in_another_thread_does_not_take_the_edits(make_job, monkeypatch):
+    """Without `optimizer`, every optimizer's step runs the hooks. Another thread could report an edit a step late."""
+    run, take, takers = Run("LocalSteps", make_job().stores[0]).train(1), Edits.take, set()
+    monkeypatch.setattr(Edits, "take", lambda edits: takers.add(threading.current_thread()) or take(edits))
+    other = threading.Thread(target=Run().train, args=[1])
+    other.start()
+    other.join()
+    run.train(1)
+    assert takers == {threading.current_thread()}
 
 
 def test_a_rollback_clears_the_outer_momentum_and_a_frozen_layer_stays(make_job):
