@@ -69,7 +69,9 @@ make_venv() {
 }
 
 pip_install() {
-    if [[ ! -x "$VENV/bin/uv" ]] || ! "$VENV/bin/uv" pip install --quiet --python "$VENV/bin/python" "$@"; then
+    # A path instead of the import hook of setuptools, which more than doubles the startup time of Python.
+    local options=(--quiet --python "$VENV/bin/python" --config-settings-package gradkv:editable_mode=compat)
+    if [[ ! -x "$VENV/bin/uv" ]] || ! "$VENV/bin/uv" pip install "${options[@]}" "$@"; then
         _pip "$@"
     fi
 }
