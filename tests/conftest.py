@@ -7,6 +7,7 @@ import os
 import random
 import re
 import secrets
+import shlex
 import signal
 import sys
 import tempfile
@@ -57,7 +58,9 @@ def pytest_configure(config: pytest.Config) -> None:
         config.add_cleanup(stack.close)
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         os.environ["KVSTORE_STATE_DIR"] = str(Path(folder) / "state")  # no test writes into the user's home
-        os.environ[PYTORCH_SERVER] = stack.enter_context(server.started(imports.pytorch))
+        needs_frameworks = _has_all_files(config) and config.option.markexpr != QUICK
+        preload = imports.frameworks if needs_frameworks else imports.pytorch
+        os.environ[PYTORCH_SERVER] = stack.enter_context(server.started(preload))
         if sys.platform == "linux":  # elsewhere a relay would not find its parent
             os.environ[GRADKV_SERVER] = stack.enter_context(server.started(imports.gradkv))
     if getattr(config.option, "hypothesis_seed", "") is None:
@@ -66,6 +69,18 @@ def pytest_configure(config: pytest.Config) -> None:
         settings.register_profile("seeded", settings(), derandomize=False)  # its profile for CI would ignore the seed
         settings.load_profile("seeded")
         config.option.hypothesis_seed = os.environ[SEED]
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(config: pytest.Config, specs: list[Any]) -> None:
+    """Fork the workers of xdist too, if each would import what the server has."""
+    if _has_all_files(config) and sys.platform == "linux" and find_spec("torch"):
+        for spec in specs:
+            spec.python = shlex.join(server.client_command(os.environ[PYTORCH_SERVER]))
+
+
+def _has_all_files(config: pytest.Config) -> bool:
+    return config.args_source == pytest.Config.ArgsSource.TESTPATHS
 
 
 def choose_seed(given: str) -> int:

@@ -2,7 +2,8 @@
 
 A server imports once, and forks for each program. The process that was started to run the program is its `client`.
 
-- The fixture `preloaded` is the command of a client of the server that has PyTorch and the frameworks.
+- The fixture `preloaded` is the command of a client of the server that has PyTorch and the frameworks. When
+  pytest is given no paths, the workers of xdist are its clients too.
 - gradkv starts its own processes by `sys.executable`. `site/sitecustomize.py` makes them clients of a smaller server,
   except in tests that are marked `fresh_processes`.
 """

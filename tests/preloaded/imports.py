@@ -36,6 +36,7 @@ PYTORCH = (
     "torch.distributed.fsdp",
     "torch.distributed.optim",
     "torch.distributed.run",
+    "torch.utils.serialization",  # by torch.save
     "kvstore.bindings.torch",
 )
 HUGGING_FACE = (
@@ -63,6 +64,14 @@ def pytorch(program):
             _load_hugging_face()
         if "lightning" in lines:
             _import("lightning")  # without our binding, which a program may need for `pytorch_lightning`
+
+
+def frameworks(program):
+    """For a run of the whole suite, in which all of them are needed sooner or later."""
+    _load_pytorch()
+    with suppress(ImportError):
+        _load_hugging_face()
+        _import("lightning")
 
 
 def trl(program):

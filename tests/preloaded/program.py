@@ -56,7 +56,7 @@ def _run(arguments):
             sys.argv = [module, *rest]
             sys.modules.pop(module, None)  # runpy warns if the server has imported it
             return runpy.run_module(module, run_name="__main__", alter_sys=True)
-        case ["-c" | "-uc", code, *rest]:
+        case ["-c" | "-uc", code, *rest] | ["-u", "-c", code, *rest]:
             _set_path(Path.cwd())
             sys.argv = ["-c", *rest]
             main = sys.modules["__main__"] = ModuleType("__main__")
