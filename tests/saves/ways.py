@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import gc
 import importlib
+import itertools
+import json
 import os
 import sys
 from pathlib import Path
@@ -312,11 +314,15 @@ IN_PROCESSES = {
 
 def main(folder: Path, name: str, fault: str) -> None:
     def all_gather(value: Any) -> list[Any]:
-        values = [None] * dist.get_world_size()
-        dist.all_gather_object(values, value)
-        return values
+        """Through the store, which takes fewer messages than `all_gather_object`."""
+        call = next(calls)
+        keys = [f"test/{call}/{other}" for other in range(size)]
+        store.set(keys[rank], json.dumps(value))
+        return [json.loads(text) for text in store.multi_get(keys)]
 
-    dist.init_process_group("gloo")
+    calls = itertools.count()
+    store, rank, size = next(dist.rendezvous("env://"))
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
     os.environ |= {"NODE_RANK": str(dist.get_rank() // 2), "DMLC_NUM_SERVER": "1"}
     disk = Disk(folder)
     disk.rank = dist.get_rank()

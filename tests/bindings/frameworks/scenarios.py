@@ -4,6 +4,7 @@ Starting a job costs more than a scenario does, so the selected cases of a test 
 be out of step, so the remaining scenarios get a new job.
 """
 
+import gc
 import os
 import re
 import sys
@@ -52,6 +53,8 @@ def run_scenarios(namespace):
     """In a process of the job: run the scenarios that the command line names after the job's folder."""
     passed = Path(sys.argv[1], "passed").resolve()
     for scenario in sys.argv[2:]:
+        gc.collect()
+        gc.freeze()  # the frameworks collect in each run, and would walk all that earlier scenarios have imported
         with searches_forbidden():
             namespace[f"check_{scenario}"]()
         (passed / f"{scenario}.{os.getpid()}").touch()
