@@ -85,6 +85,9 @@ def test_the_others_save_and_load_after_rank_0_was_replaced(run_job: Any) -> Non
 
 def train_5_rounds() -> list[Any]:
     """Worker 1 dies when it has done the last round, and the one in its place starts when the others have left."""
+    if (FOLDER / "killed").exists():  # noqa: F821
+        tell("replaced")  # noqa: F821
+        wait_for("left")  # noqa: F821
     kv: Any = kvstore.create("dist_sync")
     kv.set_optimizer("sgd", learning_rate=1.0)
     value = np.zeros(1000, np.float32)
@@ -92,8 +95,14 @@ def train_5_rounds() -> list[Any]:
     while kv.round < 5:
         kv.pushpull("w", np.ones(1000, np.float32), out=value)
     if kv.rank == 1 and not kv.replaces:
+        tell("killed")  # noqa: F821
         os.kill(os.getpid(), 9)
-    return [kv.replaces, kv.round, float(value.mean())]
+    found = [kv.replaces, kv.round, float(value.mean())]
+    if kv.rank == 0:
+        wait_for("replaced")  # noqa: F821  # if this worker exited first, the launcher would restart the whole job
+        kv.close()
+        tell("left")  # noqa: F821
+    return found
 
 
 def test_worker_that_dies_at_the_very_end_is_replaced_too(run_job: Any) -> None:
