@@ -71,3 +71,15 @@ def test_a_signal_is_noted_and_wakes_the_loop(number: signal.Signals) -> None:
         os.kill(os.getpid(), number)
         assert (caught, woken) == ([number], [True])
     assert signal.signal(number, outside) == before
+
+
+@pytest.mark.slow
+@pytest.mark.fresh_processes
+def test_sigint_during_the_shutdown_of_the_interpreter_prints_nothing():
+    program = """
+import atexit, runpy, signal
+atexit.register(signal.raise_signal, signal.SIGINT)
+runpy.run_module("kvstore.server", run_name="__main__")
+"""
+    ended = subprocess.run([sys.executable, "-c", program, "--version"], capture_output=True, text=True, check=False)
+    assert (ended.stderr, ended.returncode) == ("", -signal.SIGINT)
