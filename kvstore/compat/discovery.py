@@ -7,6 +7,7 @@ here runs for a program that passes a module, its optimizers and its DDP wrapper
 from __future__ import annotations
 
 import gc
+import threading
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
 _ACTIVE_HOOKS: set[weakref.ref[StepHooks]] = set()
 """Not a WeakSet, which cannot be copied while another thread adds to it."""
 _IS_RENORMALIZED: Any = WeakTensorKeyDictionary()
+_REGISTERING = threading.Lock()
+"""`cache` alone lets two threads make the first call, and each hook would then run twice per step."""
 
 
 def instances_of(kind: type) -> list[Any]:
@@ -50,7 +53,8 @@ class AllOptimizerHooks:
 
     def __init__(self, hooks: StepHooks) -> None:
         self._hooks = hooks
-        _register_global_hooks()
+        with _REGISTERING:
+            _register_global_hooks()
         _ACTIVE_HOOKS.add(weakref.ref(hooks, _ACTIVE_HOOKS.discard))
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import logging
 import math
+import threading
 import weakref
 from collections.abc import Iterable, Mapping
 from functools import cache, partial
@@ -33,6 +34,8 @@ SUSPICIOUS = 1000
 """After this many gradients without a step, the user is warned."""
 
 _TRAINED: set[weakref.ref[ServerEmbedding]] = set()
+_REGISTERING = threading.Lock()
+"""`cache` alone lets two threads make the first call, and each hook would then run twice per step."""
 
 
 class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
@@ -107,7 +110,8 @@ class ServerEmbedding(nn.Module):  # type: ignore[misc]  # torch is not read by 
         self._computed: dict[int, list[tuple[Tensor, Tensor]]] = {}
         """Gradients by autograd's graph task, until that accumulates into the anchor."""
         self._warned: set[str] = set()
-        _register_hooks()
+        with _REGISTERING:
+            _register_hooks()
         _TRAINED.add(weakref.ref(self, _TRAINED.discard))
 
     @property
