@@ -8,7 +8,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 from kvstore.errors import ConfigError  # noqa: E402
-from tests.bindings.torch.saving.test_edits import RATE, model  # noqa: E402
+from tests.bindings.torch.saving.edited import RATE, model  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from torch import nn  # noqa: E402
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
-from tests.bindings.torch.saving.test_edits import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
+from tests.bindings.torch.saving.edited import RATE, Run, assert_same, load, model, warnings_in  # noqa: E402
 
 pytestmark = pytest.mark.slow
 
