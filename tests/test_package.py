@@ -1,4 +1,4 @@
-"""The package's two names, and its version."""
+"""The package's two names, its imports and its version."""
 
 import re
 import subprocess
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from tests.preloaded import imports
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -45,3 +46,13 @@ def test_the_version_is_the_first_in_the_changelog():
     declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
     newest = re.search(r"^## (.*)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[1]
     assert kvstore.__version__ == declared == newest
+
+
+@pytest.mark.slow
+@pytest.mark.fresh_processes
+def test_the_preloaded_modules_are_imported_without_warnings():
+    """A fork server imports them before pytest turns warnings into errors."""
+    for framework in ("transformers", "accelerate"):
+        pytest.importorskip(framework, reason="pip install '.[huggingface]' in a clone")
+    names = [name for name in imports.GRADKV + imports.PYTORCH + imports.HUGGING_FACE if name.startswith("kvstore")]
+    subprocess.run([sys.executable, "-W", "error", "-c", f"import {', '.join(names)}"], cwd=ROOT, check=True)

@@ -76,9 +76,8 @@ def frameworks(program):
 
 def trl(program):
     """With all other frameworks. TRL patches them, so it has a server of its own."""
-    _load_pytorch()
-    _load_hugging_face()
-    _import("lightning", "kvstore.bindings.lightning", "trl.trainer.sft_trainer")
+    frameworks(program)
+    _import("kvstore.bindings.lightning", "trl.trainer.sft_trainer")
 
 
 def load_kernels():
