@@ -90,8 +90,11 @@ class LedgerPiggyback(Piggyback):
             )
             raise wrong_parameter("share_data", "len(loader)", size, allowed)
         if size < 2 * kv.num_workers:
-            allowed = f"at least {2 * kv.num_workers} samples, two for each replica that the job may have"
-            raise wrong_parameter("ElasticSampler", "len(dataset)", size, allowed)
+            allowed = (
+                f"at least {2 * kv.num_workers} samples, two for each replica that the job may have: use more data, "
+                "or lower --max-workers"
+            )
+            raise wrong_parameter("share_data or ElasticSampler", "len(dataset)", size, allowed)
         ledger_type, reader_type = (StreamLedger, StreamReader) if is_stream else (Ledger, Reader)
         self.reader = reader_type.new(ledger_type.new(int(size), seed, kv.num_workers), kv.rank)
         workers, self._ledger_columns = self.reader.ledger.table_shape

@@ -230,6 +230,7 @@ DATA = range(20)
         (DATA, {"steps": 1}, "a torch.utils.data.DataLoader"),
         (DataLoader(DATA, sampler=RandomSampler(DATA, num_samples=40)), {"steps": 1}, "repeat every sample"),
         (DataLoader(DATA, batch_size=None), {"steps": 1}, "give the loader a batch_size"),
+        (DataLoader(range(1)), {"steps": 1}, "share_data.* at least 2 samples.* use more data, or lower --max-workers"),
     ],
 )
 def test_bad_arguments_are_refused_before_anything_changes(loader, arguments, text):
