@@ -4,6 +4,7 @@ gradkv launch -n 2 -s 2 -- python scripts/examples/finetune.py book.txt  # sever
 
 Every machine runs this script on the same text. It is an ordinary PyTorch loop with four more calls, which are numbered
 in `main`. On a machine with several GPUs, replace `python` by `torchrun --standalone --nproc-per-node gpu`.
+With `gradkv launch --checkpoint-dir DIR`, the same command resumes a job that was stopped.
 """
 
 import codecs
@@ -101,7 +102,7 @@ def main(
     data, held_out = tokenize(decode(text.read(), encoding), name)
 
     under_torchrun = "WORLD_SIZE" in os.environ
-    if under_torchrun:
+    if under_torchrun:  # LocalSteps then creates the store, so that only one process per machine sends
         local_rank = int(os.environ["LOCAL_RANK"])
     else:
         store = kvstore.create("dist_sync")  # joins the job, which numbers the workers of each machine
@@ -123,6 +124,7 @@ def main(
     local = LocalSteps(model, optimizer=optimizer, ddp=ddp, sync_every=sync_every, delay="auto")
 
     # 2. Each machine gets other samples. One that joins or resumes continues at the job's step and learning rate.
+    # `scheduler` also puts its optimizer into checkpoints. Without one, call `local.register_state(optimizer)`.
     loader = local.share_data(torch.utils.data.DataLoader(data, batch), steps=steps, scheduler=schedule)
 
     for tokens in loader:
@@ -140,7 +142,7 @@ def main(
     if local_rank == 0:
         model.save_pretrained(out)
         AutoTokenizer.from_pretrained(name).save_pretrained(out)
-        print(f"step {steps}: held-out loss {evaluate(model, held_out):.4f}, saved in {out}")
+        print(f"step {local.steps}: held-out loss {evaluate(model, held_out):.4f}, saved in {out}")
         speed = stats["steps_per_second"] * local.replica_size * batch * LENGTH
         megabytes = stats["total"]["sent_bytes"] / 1e6
         print(f"{speed:,.0f} tokens/s, computing {stats['training_share']:.0%} of the time, {megabytes:,.1f} MB sent")
