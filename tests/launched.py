@@ -151,21 +151,11 @@ def run_program(line: str, program: Path, python: list[str], *given: str, **opti
 
 
 def run_ranks(command, folder, ranks=2, timeout=240, variables=lambda rank: {}, exit_code=0):
-    """Run the ranks of a process group, with the variables and the store of torchrun but without its agent.
+    """Run the ranks of a process group, with the variables that torchrun sets but without its agent.
 
     Return each rank's output. All must end with `exit_code`. `variables` gives a rank further ones.
     """
-    from torch.distributed import TCPStore
-
-    # Rank 0 would host it otherwise, and may exit while other ranks still create their subgroups.
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    shared = {
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": store.port,
-        "TORCHELASTIC_USE_AGENT_STORE": True,
-        "WORLD_SIZE": ranks,
-        "LOCAL_WORLD_SIZE": ranks,
-    }
+    shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port(), "WORLD_SIZE": ranks, "LOCAL_WORLD_SIZE": ranks}
     logs, processes = [folder / f"rank{rank}.log" for rank in range(ranks)], []
     try:
         for rank, log in enumerate(logs):

@@ -403,3 +403,4 @@ if __name__ == "__main__":
     dist.init_process_group("gloo")
     with machines_of(2):
         run_checks(globals())
+    dist.barrier()  # rank 0 hosts the store, which the others need until they have created their subgroups
