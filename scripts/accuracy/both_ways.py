@@ -33,6 +33,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import kvstore
 from kvstore.bindings.torch import DistributedOptimizer, LocalSteps
 from kvstore.server.measure.codecs import codec_fields
+from scripts.accuracy.convolutional import convolutional
 from scripts.training.data import load_images
 
 Examples: TypeAlias = tuple[Tensor, Tensor]
@@ -60,13 +61,6 @@ class Attention(nn.Module):  # type: ignore[misc]  # torch is not read by mypy
 
 def perceptron(pixels: int) -> nn.Module:
     return nn.Sequential(nn.Linear(pixels, 256), nn.ReLU(), nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 10))
-
-
-def convolutional() -> nn.Module:
-    return nn.Sequential(
-        nn.Unflatten(1, (1, 28)), nn.Conv2d(1, 16, 3, 2), nn.ReLU(), nn.Conv2d(16, 32, 3, 2), nn.ReLU(), nn.Flatten(),
-        nn.Linear(32 * 36, 64), nn.ReLU(), nn.Linear(64, 10),
-    )  # fmt: skip
 
 
 def next_character() -> nn.Module:

@@ -1,7 +1,6 @@
 """Language modelling tasks for the accuracy experiments, on the King James Bible (Debian's package bible-kjv).
 
-`fine-tune` starts from EleutherAI/pythia-14m, and `distilgpt2` from that model. `scratch` trains a Llama of one million
-parameters on whole words.
+`fine-tune` starts from EleutherAI/pythia-14m. `scratch` trains a Llama of one million parameters on whole words.
 """
 
 from __future__ import annotations
@@ -55,13 +54,11 @@ class LanguageTask:
 
 @cache
 def language_task(name: str) -> LanguageTask:
-    """Return the task `scratch`, `fine-tune` or `distilgpt2`."""
+    """Return the task `scratch` or `fine-tune`."""
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     torch.set_flush_denormal(True)  # softmax tails are denormal, and slow down the CPU severalfold
-    if name == "scratch":
-        return _scratch(bible())
-    return _fine_tune(bible(), {"fine-tune": PRETRAINED, "distilgpt2": "distilbert/distilgpt2"}[name])
+    return {"scratch": _scratch, "fine-tune": _fine_tune}[name](bible())
 
 
 def _scratch(text: str) -> LanguageTask:
@@ -74,11 +71,11 @@ def _scratch(text: str) -> LanguageTask:
     return LanguageTask(lambda: transformers.LlamaForCausalLM(config), train, held_out, batch=3, rate=3e-3)
 
 
-def _fine_tune(text: str, pretrained: str) -> LanguageTask:
+def _fine_tune(text: str) -> LanguageTask:
     def make() -> Any:
-        return transformers.AutoModelForCausalLM.from_pretrained(pretrained, dtype=torch.float32)
+        return transformers.AutoModelForCausalLM.from_pretrained(PRETRAINED, dtype=torch.float32)
 
-    train, held_out = _split(transformers.AutoTokenizer.from_pretrained(pretrained)(text[:800_000])["input_ids"])
+    train, held_out = _split(transformers.AutoTokenizer.from_pretrained(PRETRAINED)(text[:800_000])["input_ids"])
     return LanguageTask(make, train, held_out, batch=1, rate=2e-4)
 
 

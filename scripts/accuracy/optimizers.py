@@ -12,10 +12,6 @@ def adamw(model: Any, rate: float) -> list[Any]:
     return [torch.optim.AdamW(trained(model).values(), rate, betas=(0.9, 0.95), fused=True)]
 
 
-def sgd(model: Any, rate: float) -> list[Any]:
-    return [torch.optim.SGD(model.parameters(), rate, momentum=0.9, fused=True)]
-
-
 def muon(model: Any, rate: float) -> list[Any]:
     """Muon for the hidden matrices, and AdamW for the rest."""
     rest = trained(model)

@@ -2,103 +2,140 @@
 
 \b
     python scripts/accuracy/worth --task tuned --plot worth.png
-    python scripts/accuracy/worth --task lora --workers 8 --method local --seed 0 --seed 1 --seed 2
+    python scripts/accuracy/worth --task lora --workers 8 --method local --set sync_every=3 --set delay=1
+    python scripts/accuracy/worth --task conv --speeds 1,0.1 --step-time 0.02
+    python scripts/accuracy/worth --workers 8 --rate-factor 2 --arg lr_scheduler_type=constant --losses-only
 
 N workers share one epoch. If one machine without gradkv needs the share S of that data for the same held-out loss, they
-are worth N * S machines. `local` is a real job on loopback, with sync_every="auto"; with one worker it is the control
-for the outer step. `ddp` has N times the batch, the learning rate times the square root of N, and a warm-up.
+are worth N * S machines. With --speeds, N is their sum, with the fastest as 1. Worths above N are extrapolated.
+
+`local` is a real job on loopback, by default with sync_every="auto". `ddp` has N times the batch, the learning rate
+times the square root of N, a warm-up, and the better of Adam's beta1 and beta1 ** N. `alone` prints one machine's runs.
+--rate-factor and --arg apply to all three.
+
+Fine-tuned language models also report their loss on unrelated text, beside one machine's at the same held-out loss.
+The tasks dpo, resnet and t5 are held out: do not use them to choose defaults.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Callable, Mapping
-from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import median
+from typing import Any
 
 import click
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 from kvstore.server.process import tune_malloc
-from scripts.accuracy.worth.tasks import TASKS
+from scripts.accuracy.worth.arithmetic import geometric_mean, median_worth
+from scripts.accuracy.worth.cache import Cache
+from scripts.accuracy.worth.plot import plot
+from scripts.accuracy.worth.report import Report
+from scripts.accuracy.worth.run import Run
 
-METHODS = {"local": 'gradkv, sync_every="auto"', "ddp": "DDP, learning rate × √N, warm-up"}  # noqa: RUF001
-SMALLEST_PART = 16
-
-
-def loss_of(results: Path, task: str, seed: int, method: str, count: int) -> float:
-    """Return a run's loss from the file of results, or train and add it."""
-    if (method, count) == ("ddp", 1):
-        method = "alone"
-    name = f"{task} {method} {count} {seed}"
-    lines = results.read_text().splitlines() if results.exists() else []
-    known: dict[str, dict[str, float]] = dict(map(json.loads, lines))
-    if name not in known:
-        from scripts.accuracy.worth.train import run
-
-        known[name] = run(TASKS[task], method, count, seed)
-        with results.open("a") as file:
-            print(json.dumps([name, known[name]]), file=file)
-    return known[name]["loss"]
+ROOT = Path(__file__).resolve().parents[3]
+TASKS = sorted(path.stem for path in Path(__file__).with_name("tasks").glob("*.py"))
+FILE = click.Path(dir_okay=False, path_type=Path)
+POSITIVE = click.FloatRange(0, math.inf, min_open=True, max_open=True)
+CONSTANTS = {"True": True, "False": False, "None": None}
+NOT_ARGUMENTS = {
+    "learning_rate": "use --rate-factor",
+    "seed": "use --seed",
+    "max_steps": "use num_train_epochs, since the methods differ in their steps",
+    "per_device_train_batch_size": "use gradient_accumulation_steps",
+}
 
 
-def share_of_data(loss: float, alone: Callable[[int], float]) -> float:
-    """Return the share with which one machine reaches this loss. `alone(k)` is its loss with the k-th part of the data.
+def parse_pairs(context: click.Context, option: click.Parameter, pairs: tuple[str, ...]) -> dict[str, Any]:
+    """A value is JSON, one of Python's constants, or else a string."""
+    values = {}
+    for pair in pairs:
+        name, _, text = pair.partition("=")
+        if not (name and text):
+            raise click.BadParameter(f"{pair!r} is not NAME=VALUE")
+        try:
+            values[name] = json.loads(text)
+        except json.JSONDecodeError:
+            values[name] = CONSTANTS.get(text, text)
+    return values
 
-    The loss is taken as linear in the logarithm of the share between the two nearest runs, and beyond the outermost.
-    """
-    part = 2
-    while alone(part) < loss and part < SMALLEST_PART:
-        part *= 2
-    doublings = (alone(part) - loss) / (alone(part) - alone(part // 2))
-    return float(2**doublings / part)
+
+def parse_speeds(context: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> list[list[float]]:
+    jobs = [[POSITIVE(speed, option, context) for speed in text.split(",")] for text in texts]
+    return [[speed / max(speeds) for speed in speeds] for speeds in jobs]
 
 
-def plot(worths: Mapping[tuple[str, str], Mapping[int, float]], path: Path) -> None:
-    from matplotlib.figure import Figure
+def train(run: Run) -> dict[str, Any]:
+    """Import the frameworks only for a run that is not cached."""
+    from scripts.accuracy.worth.execute import execute
 
-    tasks = list(dict.fromkeys(task for task, _ in worths))
-    figure = Figure(figsize=(2 + 4 * len(tasks), 3.6), layout="constrained")
-    for task, axes in zip(tasks, figure.subplots(1, len(tasks), sharey=True, squeeze=False)[0], strict=True):
-        counts = sorted({count for by_count in worths.values() for count in by_count})
-        axes.plot(counts, counts, ":", color="grey", label="linear scaling")
-        for method, label in METHODS.items():
-            if (task, method) in worths:
-                axes.plot(counts, [worths[task, method][count] for count in counts], "o-", label=label)
-        axes.set(xlabel="machines", ylabel="worth, in machines", xticks=counts, ylim=(0, None))
-        axes.set_title(f"{TASKS[task].model.split('/')[1]} ({task}), without the link's time")
-        axes.grid(alpha=0.3)
-        axes.legend(frameon=False)
-    figure.savefig(path, dpi=110)
+    return execute(run)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--task", "tasks", type=click.Choice(list(TASKS)), multiple=True, default=["tuned"])
-@click.option("--method", "methods", type=click.Choice(list(METHODS)), multiple=True, default=list(METHODS))
+@click.option("--task", "tasks", type=click.Choice(TASKS), multiple=True, default=["tuned"])
+@click.option(
+    "--method", "methods", type=click.Choice(["local", "ddp", "alone"]), multiple=True, help="[default: local, ddp]"
+)
 @click.option("--workers", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
 @click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0])
-@click.option("--results", type=click.Path(dir_okay=False, path_type=Path), default="worth.jsonl", help="Is reused.")
-@click.option("--plot", "picture", type=click.Path(dir_okay=False, path_type=Path), help="Write a plot to this file.")
+@click.option("--set", "settings", multiple=True, callback=parse_pairs, help="NAME=VALUE for LocalStepsCallback.")
+@click.option("--arg", "arguments", multiple=True, callback=parse_pairs, help="NAME=VALUE for TrainingArguments.")
+@click.option("--rate-factor", type=POSITIVE, default=1.0, help="Multiplies the task's learning rate.")
+@click.option("--speeds", "jobs", multiple=True, callback=parse_speeds, help="Such as 1,0.1. Replaces --workers.")
+@click.option("--step-time", type=click.FloatRange(0), default=0.0, help="Pad the fastest worker's steps (seconds).")
+@click.option("--part", "parts", type=click.IntRange(1), multiple=True, default=[1, 2], help="Divides `alone`'s data.")
+@click.option("--losses-only", is_flag=True, help="Run no baselines, and print no worth.")
+@click.option("--results", type=FILE, default="worth.jsonl", help="Is reused for the same settings and code.")
+@click.option("--plot", "picture", type=FILE, help="Write a plot to this file.")
 def main(
     tasks: tuple[str, ...],
     methods: tuple[str, ...],
     counts: tuple[int, ...],
     seeds: tuple[int, ...],
+    settings: dict[str, Any],
+    arguments: dict[str, Any],
+    rate_factor: float,
+    jobs: list[list[float]],
+    step_time: float,
+    parts: tuple[int, ...],
+    losses_only: bool,
     results: Path,
     picture: Path | None,
 ) -> None:
-    worths: dict[tuple[str, str], dict[int, float]] = {}
-    for task, method, count in product(tasks, methods, counts):
-        by_seed, cells = [], []
-        for seed in seeds:
-            loss = loss_of(results, task, seed, method, count)
-            by_seed.append(count * share_of_data(loss, partial(loss_of, results, task, seed, "alone")))
-            cells.append(f"{by_seed[-1]:.2f} (loss {loss:.3f})")
-        worths.setdefault((task, method), {})[count] = median(by_seed)
-        click.echo(f"{task:10} {method:5} {count} workers: median {median(by_seed):.2f}; {', '.join(cells)}")
+    methods = methods or (("local",) if jobs else ("local", "ddp"))
+    compared = [method for method in methods if method != "alone"]
+    for name, remedy in NOT_ARGUMENTS.items():
+        if name in arguments:
+            raise click.UsageError(f"--arg cannot set {name}: {remedy}")
+    if jobs and (not step_time or "ddp" in methods):
+        raise click.UsageError("--speeds needs --step-time, and does not apply to --method ddp")
+    if picture is not None and (losses_only or not compared):
+        raise click.UsageError("--plot needs worths: omit --losses-only, and use --method local or ddp")
+
+    report = Report(Cache(results, ROOT, train), losses_only)
+    if "alone" in methods:
+        for seed, task, part in product(seeds, tasks, parts):
+            report.alone(Run(task, seed, rate_factor, arguments), part)
+
+    worths: dict[tuple[str, str], dict[float, float]] = {}
+    for method, speeds in product(compared, jobs or [[1.0] * count for count in counts]):
+        label, medians = f"{method} x{len(speeds)}", []
+        for task in tasks:
+            runs = [Run(task, seed, rate_factor, arguments) for seed in seeds]
+            if method == "ddp":
+                by_seed = [report.ddp(run, len(speeds)) for run in runs]
+            else:
+                by_seed = [report.local(run, speeds, step_time, {"sync_every": "auto"} | settings) for run in runs]
+            medians.append(median_worth(by_seed))
+            worths.setdefault((task, method), {})[sum(speeds)] = medians[-1]
+            if len(seeds) > 1 and not losses_only:
+                click.echo(f"{task:10} {label} median: worth {medians[-1]:.2f}")
+        if len(tasks) > 1 and not losses_only:
+            click.echo(f"{'all tasks':10} {label} geometric mean: worth {geometric_mean(medians):.2f}")
     if picture is not None:
         plot(worths, picture)
 

@@ -1,0 +1,22 @@
+"""One machine without gradkv."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from scripts.accuracy.worth.forked import in_processes
+from scripts.accuracy.worth.task import Task
+from scripts.accuracy.worth.train import evaluate, trainer_of
+
+
+def train(task: Task, arguments: dict[str, Any], part: int = 1) -> dict[str, Any]:
+    """Train on 1 / `part` of the data, with a schedule that ends there."""
+    task = replace(task, samples=task.samples[: len(task.samples) // part])
+
+    def machine() -> dict[str, Any]:
+        with trainer_of(task, arguments) as trainer:
+            trainer.train()
+            return evaluate(task, trainer)
+
+    return in_processes([machine])[0]

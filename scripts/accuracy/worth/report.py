@@ -1,0 +1,74 @@
+"""Chooses the runs that a comparison needs, and prints their results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import click
+
+from scripts.accuracy.worth.arithmetic import Curve, at_same_loss, share_of_data
+from scripts.accuracy.worth.cache import Cache
+from scripts.accuracy.worth.run import Run
+
+
+@dataclass(frozen=True)
+class Report:
+    """Each method prints one line, and takes the `Run` of one machine. Worths are NaN with `losses_only`."""
+
+    cache: Cache
+    losses_only: bool
+
+    def alone(self, run: Run, part: int) -> None:
+        self._print(run, f"alone 1/{part}", _cells(self._baseline(run, part)))
+
+    def local(self, run: Run, speeds: Sequence[float], step_time: float, settings: dict[str, Any]) -> float:
+        """Return the job's worth. `speeds` are relative to the fastest worker, whose steps take `step_time`."""
+        options = {"settings": settings, "step_seconds": [step_time / speed for speed in speeds]}
+        result = self.cache.result(replace(run, method="local", options=options))
+        notes = [f"{result['rounds']} rounds"]
+        if step_time:
+            notes += [f"{result['samples_per_second']:.1f} samples/s", f"own steps {result['own_steps']}"]
+        if result["overruns"]:
+            notes.append(f"{result['overruns']} steps overran --step-time")
+        return self._compare(run, f"local x{len(speeds)}", sum(speeds), result, notes)
+
+    def ddp(self, run: Run, workers: int) -> float:
+        """Return the worth of DDP, with the better of two values for Adam's beta1."""
+        if workers == 1:
+            return self._compare(run, "ddp x1", 1, self._baseline(run, 1), [])
+        results = {
+            name: self.cache.result(replace(run, method="ddp", options={"workers": workers, "scale_beta1": scaled}))
+            for name, scaled in (("beta1", False), ("beta1 ** N", True))
+        }
+        better, worse = sorted(results, key=lambda name: (math.isnan(results[name]["loss"]), results[name]["loss"]))
+        note = f"with {better} (loss {results[worse]['loss']:.4f} with {worse})"
+        return self._compare(run, f"ddp x{workers}", workers, results[better], [note])
+
+    def _compare(self, run: Run, label: str, machines: float, result: dict[str, Any], notes: list[str]) -> float:
+        def alone(metric: str) -> Curve:
+            return lambda part: self._baseline(run, part)[metric]
+
+        cells, worth = _cells(result), math.nan
+        if not self.losses_only:
+            worth = machines * share_of_data(result["loss"], alone("loss"))
+            cells.insert(0, f"worth {worth:.2f} of {machines:.3g}")
+            if "unrelated_loss" in result:
+                cells[-1] += f" (alone {at_same_loss(result['loss'], alone('loss'), alone('unrelated_loss')):.4f})"
+        self._print(run, label, cells + notes)
+        return worth
+
+    def _baseline(self, run: Run, part: int) -> dict[str, Any]:
+        return self.cache.result(replace(run, options={"part": part}))
+
+    def _print(self, run: Run, label: str, cells: list[str]) -> None:
+        click.echo(f"{run.task:10} {label} seed {run.seed}: {', '.join(cells)}")
+
+
+def _cells(result: dict[str, Any]) -> list[str]:
+    cells = [f"loss {result['loss']:.4f}", f"{result['steps']} steps"]
+    if "unrelated_loss" in result:
+        cells.append(f"unrelated text {result['unrelated_loss']:.4f}")
+    return cells

@@ -1,0 +1,42 @@
+"""A task: a model with its data and hyperparameters. Each file in `tasks/` returns one from its function `load`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from transformers import Trainer, TrainingArguments
+
+Sample = dict[str, Any]
+
+
+def plain_trainer(model: Any, samples: list[Sample], arguments: dict[str, Any]) -> Any:
+    return Trainer(model, TrainingArguments(**arguments), train_dataset=samples)
+
+
+def mean_loss(trainer: Any, samples: list[Sample]) -> float:
+    losses = [trainer.model(**batch)["loss"] for batch in torch.utils.data.DataLoader(samples, batch_size=16)]
+    return float(torch.stack(losses).mean())
+
+
+@dataclass(frozen=True)
+class Task:
+    """`rate` and `batch` are one machine's. `unrelated_loss` takes the trained model, and measures forgetting."""
+
+    model: Any
+    samples: list[Sample]
+    held_out: list[Sample]
+    rate: float
+    batch: int
+    make_trainer: Callable[[Any, list[Sample], dict[str, Any]], Any] = plain_trainer
+    loss: Callable[[Any, list[Sample]], float] = mean_loss
+    unrelated_loss: Callable[[Any], float] | None = None
+
+
+def split(samples: Sequence[Sample], training: int, held_out: int) -> tuple[list[Sample], list[Sample]]:
+    """Return so many training samples and held-out ones. They are the same for every seed."""
+    order = torch.randperm(len(samples), generator=torch.Generator().manual_seed(0))
+    shuffled = [samples[index] for index in order]
+    return shuffled[held_out : held_out + training], shuffled[:held_out]
