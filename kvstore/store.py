@@ -44,6 +44,7 @@ if TYPE_CHECKING:  # launcher and scheduler do without NumPy, which takes half o
 
     from kvstore.checkpoint.interface import Checkpoints
     from kvstore.compression.copies import Difference
+    from kvstore.optimizer.spec import OptimizerSpec
 
 Keys: TypeAlias = Key | Sequence[Key] | Mapping[Any, Any]
 """One key, a list of keys, or a mapping from keys to arrays."""
@@ -93,6 +94,10 @@ class KVStore(BaseStore):
 
     def restore_optimizer_settings(self) -> None:
         """In a resumed job, replace the settings of the optimizer that was just set by those of the checkpoint."""
+
+    def server_optimizer(self) -> OptimizerSpec | None:
+        """Return the optimizer that the servers have, which may be a checkpoint's. None if there are no servers."""
+        return None
 
     def borrow_pulled_copy(self, key: Key) -> Any:
         """After `broadcast`, return the flat copy that compressed pulls build on, if any; see `HeldCopy.lend`."""

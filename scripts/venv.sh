@@ -126,7 +126,7 @@ make_test_venv() {
 }
 
 make_slow_test_venv() {
-    make_venv jax docs ray huggingface lightning trl
+    make_venv jax docs ray huggingface lightning trl test-8bit
 }
 
 # The CUDA sources are tested on the host through a C++ compiler, and the C API is built by a C compiler. Where none is

@@ -174,6 +174,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._register_buffers(args, model)
         self._cycle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
+        for strategy, interval in (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps):
+            if strategy == "steps" and interval:
+                local.add_interval(int(interval))
         if run is not None:
             self._extend(run)
             run.around_event("on_step_begin", self._begin_step)
@@ -242,6 +245,9 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
     def _follow_job(self, run: TrainerRun, args: Any, state: Any, control: Any) -> None:
         """The step count jumps in a worker that has joined, was late or is slow, and a round may move the last step."""
         before = state.global_step, state.max_steps
+        skipped = range(state.global_step, self._cycle.local.steps)
+        if args.logging_strategy == "steps" and any(step % state.logging_steps == 0 for step in skipped):
+            control.should_log = True
         run.skip_to(self._cycle.local.steps)
         if self._data is not None:
             self._data.update(control)

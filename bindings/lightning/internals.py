@@ -8,6 +8,7 @@
 | `_logger_connector.should_update_logs` | read | no hook says when Lightning logs |
 | `epoch_loop._batches_that_stepped` | read | it is the step of `self.log`, which `global_step` is not |
 | `Timer._interval`, `ModelCheckpoint._train_time_interval` | read | they do not show their arguments |
+| `ModelCheckpoint._every_n_train_steps` | read, if it exists | it does not show that argument either |
 | `_signal_connector._slurm_sigusr_handler_fn` | wrapped | nothing else says that a signal has caused a save |
 | `fit_loop._should_accumulate` | read, on a machine with one device | no hook precedes unscaling and clipping |
 | `_data_connector._prepare_dataloader` | wrapped, to shard for compression | no hook changes the sampler |
@@ -273,6 +274,11 @@ def set_epoch(trainer: Any, epoch: int, is_in_epoch: bool) -> None:
     if is_in_epoch:
         progress.increment_ready()
         progress.increment_started()
+
+
+def steps_between_checkpoints(model_checkpoint: Any) -> int:
+    """Return its argument `every_n_train_steps`, or 0."""
+    return int(getattr(model_checkpoint, "_every_n_train_steps", 0))
 
 
 def set_step(trainer: Any, step: int, batch_steps: int, is_in_batch: bool) -> None:

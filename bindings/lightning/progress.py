@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvstore.bindings.lightning import internals
+from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
@@ -33,6 +34,8 @@ class JobProgress:
         """The step at which the job's count was 0. A second `fit` of one Trainer continues Lightning's count."""
         self._val_check_batch = trainer.val_check_batch
         self._positions: dict[Any, Callable[[], int]] = {}
+        for interval in _intervals(trainer):
+            local.add_interval(interval)
 
     def keep_lightnings_count(self) -> None:
         """Begin the run at Lightning's own step and epoch."""
@@ -130,6 +133,17 @@ class JobProgress:
     def _set_schedulers(self) -> None:
         for scheduler, position in self._positions.items():
             self._local.schedules.drive(scheduler, position)
+
+
+def _intervals(trainer: Any) -> list[int]:
+    """Return the intervals, in steps of the job, at which Lightning saves or validates."""
+    counts = []  # an interval, and how far its counter advances in a step
+    for callback in trainer.callbacks:
+        if is_instance(callback, "ModelCheckpoint"):
+            counts.append((internals.steps_between_checkpoints(callback), batch_steps(trainer)))
+    if trainer.check_val_every_n_epoch is None and isinstance(trainer.val_check_interval, int):
+        counts.append((trainer.val_check_interval, trainer.accumulate_grad_batches))
+    return [interval // math.gcd(interval, per_step) for interval, per_step in counts if interval]
 
 
 def batch_steps(trainer: Any) -> int:

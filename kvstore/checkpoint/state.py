@@ -252,7 +252,7 @@ def check_states(
         )  # fmt: skip
     for key in {**checkpoint.steps, **states}:
         summed = key in keys and not is_float(keys[key][1])  # optimizers skip integer and bool keys
-        if not states.get(key) and (summed or not checkpoint.steps.get(key)):
+        if not states.get(key) and (summed or optimizer.resumes_without_state or not checkpoint.steps.get(key)):
             continue
         if key not in keys:
             text = f"{path} contains optimizer state for key {key!r}, which is not initialized: call init for it first"

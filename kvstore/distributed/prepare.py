@@ -88,8 +88,10 @@ def _dense_pushes(
         policy.watch.look(encoded)  # warns of ill-suited settings
     for gradient, prepared in zip(gradients, encoded, strict=True):
         value = dense[gradient.key][0]
-        norms = value.chunk_norms if isinstance(value, PseudoGradient | DevicePseudoGradient) else ()
-        pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers, norms)
+        if isinstance(value, PseudoGradient | DevicePseudoGradient):
+            pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers, value.chunk_norms, value.work)
+        else:
+            pushes[gradient.key] = DensePush(gradient.key, prepared, gradient.workers)
     return pushes
 
 

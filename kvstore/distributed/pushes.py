@@ -24,6 +24,7 @@ from kvstore.shared_types import Failure
 from kvstore.values.arrays import encoder_state, steps_on
 from kvstore.values.machine_sum import MachineSum
 from kvstore.values.magnitude import Magnitude
+from kvstore.values.work import Work
 
 BATCH_BYTES = 4 << 20
 """What the sending thread gets at once: large enough to fuse small keys, small enough to overlap.
@@ -56,11 +57,19 @@ class KeyPush(ABC):
 class DensePush(KeyPush):
     """A dense gradient, or the sum of the gradients of so many `workers` of one machine."""
 
-    def __init__(self, key: DistKey, prepared: Prepared, workers: int = 1, chunk_norms: Sequence[float] = ()) -> None:
+    def __init__(
+        self,
+        key: DistKey,
+        prepared: Prepared,
+        workers: int = 1,
+        chunk_norms: Sequence[float] = (),
+        work: Work | None = None,
+    ) -> None:
         super().__init__(key, prepared.parts, prepared.flat)
         self._prepared = prepared
         self._workers = workers
         self._chunk_norms = tuple(chunk_norms)
+        self._work = work
 
     def produce(self, destination: Destination | None, priority: int, trace: Trace | None) -> Iterator[Produced]:
         key, prepared = self.key, self._prepared
@@ -96,6 +105,7 @@ class DensePush(KeyPush):
             workers=self._workers,
             magnitude=_magnitude_of(key),
             norms=self._chunk_norms if chunk.whole else self._chunk_norms[chunk.index : chunk.index + 1],
+            work=self._work,
         )
         push = Push(key.server(chunk.index), entry, memoryview(chunk.payload.data), priority)
         if chunk.whole:

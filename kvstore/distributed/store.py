@@ -39,7 +39,7 @@ from kvstore.distributed.worker import WorkerThread
 from kvstore.errors import ConfigError, KVStoreError, NonFiniteError, NotSupportedError
 from kvstore.group.fingerprints import FirstPushes
 from kvstore.group.group import Group
-from kvstore.optimizer.spec import check_rates
+from kvstore.optimizer.spec import OptimizerSpec, check_rates
 from kvstore.optimizer.theory import make_bounded_spec, refuse_staleness
 from kvstore.piggyback import is_piggyback_key
 from kvstore.runtime.attachment import check_attached
@@ -332,6 +332,10 @@ class DistStore(KVStore):
         with self._opened():
             if self._resumption is not None:
                 self._resumption.restore_optimizer_settings()
+
+    def server_optimizer(self) -> OptimizerSpec | None:
+        with self._opened():
+            return self._settings.optimizer()
 
     def set_learning_rate(
         self,

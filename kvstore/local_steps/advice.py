@@ -13,6 +13,8 @@ HINT_AFTER_SECONDS = 30.0
 FEW_ROUNDS = 8
 LONG_ROUND = 20
 """A run with few rounds of fewer steps is only a trial."""
+LONG_STANDBY = 8
+"""In rounds. A shorter standby may only last until the rounds have become longer."""
 
 
 class Advisor:
@@ -24,6 +26,7 @@ class Advisor:
         self._hint = BlockingHint()
         self._reported_length = 0
         self._has_reported_few_rounds = False
+        self._has_reported_standby = False
 
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
@@ -37,6 +40,27 @@ class Advisor:
         if text is None and self.last_step is not None:
             text = self.too_few_rounds(self.last_step, workers)
         return text
+
+    def scaling(self) -> str | None:
+        """Return what `auto_scale` applies, if that is due. Call it in each step."""
+        schedule = self._schedule
+        if schedule.auto_scale is None:
+            return None
+        return schedule.auto_scale.take_report(schedule.length, schedule.is_at_round)
+
+    def standby(self, rank: int) -> str | None:
+        """Return, once, that this worker does not train."""
+        balancer = self._schedule.balancer
+        if self._has_reported_standby or balancer is None or balancer.standby_rounds < LONG_STANDBY:
+            return None
+        if self._schedule.own_steps:
+            return None
+        self._has_reported_standby = True
+        return (
+            f"worker {rank} is on standby: at {100 * balancer.relative_speed:.2g} % of the fastest machine's speed, "
+            f"its steps would delay the job's rounds of {self._schedule.length} steps. It keeps the current model, and "
+            "trains again if faster machines leave"
+        )
 
     def too_few_rounds(self, steps: int, workers: int) -> str | None:
         """Return, once, that a run of so many steps gains little from its workers."""
@@ -68,6 +92,8 @@ class Advisor:
         reason = "to hide the exchange"
         if auto.rule.is_cpu_bound(fastest.flight, overhead) or not auto.rule.overlaps:
             reason = f"to keep their cost under {100 * BLOCKED_SHARE:.0f} % of the time"
+        if auto.has_straggler and auto.rule.is_too_long(length, fastest.flight, overhead):
+            reason = "to fit the steps of a slower machine"
         return (
             f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: an "
             f"exchange takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median_low
 from typing import Literal, NamedTuple
 
@@ -19,8 +19,10 @@ import msgspec
 import numpy as np
 
 from kvstore.errors import CheckpointError
+from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.grid import Grid
 from kvstore.local_steps.overlap import LEAST_SECONDS_TO_SPLIT, MARGIN, STALENESS_DIVISOR
+from kvstore.local_steps.speeds import Speeds, round_for_stragglers
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
@@ -29,14 +31,15 @@ from kvstore.values.progress import SCHEDULE
 
 FIRST_LENGTH = 6
 """Short, so that a job has its measurements early. On a slow link these first rounds block."""
-SHORTEST_BALANCED = 12
-"""Under `balance`, a worker's share of a shorter round would be rounded too coarsely."""
+FIRST_BALANCED_LENGTH = 3
+"""No speeds are known in the first round, so all workers wait for each step of a straggler."""
 BLOCKED_SHARE = 0.09
 """The most of the time that rounds may take from training."""
 HEADROOM = 1.25
 """A new length is this many times the shortest possible one, so that jitter does not change it again."""
 WORTH_SHRINKING = 0.7
 """Rounds become shorter only if this share of their length would do."""
+_RECENT_ROUNDS = 3
 _FIXED_POINT = 1000
 """Tables hold integers, so costs are sent in thousandths."""
 
@@ -67,7 +70,7 @@ class _Saved(msgspec.Struct):
 
 
 class Costs(NamedTuple):
-    """What a round costs one worker, in steps. All are 0 until it has measured two rounds."""
+    """What a round costs one worker, in steps. The times are 0 until it has measured two rounds."""
 
     flight: float = 0.0
     """From the push to the result, for the slowest fragment. It includes the wait for stragglers."""
@@ -77,6 +80,10 @@ class Costs(NamedTuple):
     """The training thread's own work, such as copies of the weights and of the optimizer's state."""
     flight_seconds: float = 0.0
     longest_flight: float = 0.0
+    speed: float = 0.0
+    """Its entry in the table of `balance`, or 0."""
+    stands_by: float = 0.0
+    """1 if it has taken no step, by which it could measure the times."""
 
 
 @dataclass(frozen=True)
@@ -86,29 +93,37 @@ class LengthRule:
     overlaps: bool = True
     fragments: int = 1
     may_split: bool = False
-    balance: bool = False
+    first_length: int = FIRST_LENGTH
 
     def first(self) -> Agreement:
-        return Agreement(*Grid.regular(self._allowed(FIRST_LENGTH)))
+        return Agreement(*Grid.regular(self._allowed(self.first_length)))
 
     def decide(self, current: Agreement, costs: Sequence[Costs]) -> Agreement:
         """Return the agreement after a round in which the workers have reported these costs."""
+        speeds = [cost.speed for cost in costs]
+        costs = [cost for cost in costs if not cost.stands_by]
         # The last worker to push waits for nobody. Longer rounds would not hide the others' wait for that straggler.
         flight = min(cost.flight for cost in costs)
         overhead = max(cost.overhead for cost in costs)
         needed = self._needed(flight, overhead)
-        if needed > current.after:
+        fragments = STALENESS_DIVISOR if current.split_at else self.fragments
+        balanced = Speeds.of(speeds, self.overlapped_exchange(costs), fragments)
+        for_stragglers = round_for_stragglers(balanced, needed, lambda time: self._allowed(HEADROOM * time))
+        if for_stragglers > current.after:
             is_slow = min(cost.flight_seconds for cost in costs) >= STALENESS_DIVISOR * LEAST_SECONDS_TO_SPLIT
             with_fragments = self._needed(flight / STALENESS_DIVISOR, overhead)
-            if self.may_split and not current.split_at and is_slow and with_fragments <= needed / 2:
+            would_help = is_slow and with_fragments <= needed / 2 and for_stragglers == needed
+            if self.may_split and not current.split_at and would_help:
                 current, needed = current._replace(split_at=current.pivot), with_fragments
+            else:
+                needed = for_stragglers
             length = max(self._allowed(HEADROOM * needed), current.after)
             backoff = 4 * current.backoff if current.has_shrunk else current.backoff
             return current._replace(after=length, has_shrunk=0, slack_rounds=0, backoff=backoff)
 
         # While rounds are hidden, the last worker to push may be the one with the best link. So all links count here.
         transfer = max(flight, *(cost.transfer for cost in costs))
-        enough = self._allowed(HEADROOM * self._needed(transfer, overhead))
+        enough = self._allowed(HEADROOM * max(self._needed(transfer, overhead), for_stragglers))
         if enough > WORTH_SHRINKING * current.after:
             return current._replace(slack_rounds=0)
         if current.slack_rounds + 1 < current.backoff:
@@ -116,6 +131,14 @@ class LengthRule:
         # A worker that misses this table, after a timeout, gets the next one within a third of the current length.
         length = max(enough, self._allowed(current.after / 2))
         return current._replace(after=length, has_shrunk=1, slack_rounds=0)
+
+    def overlapped_exchange(self, costs: Sequence[Costs]) -> float:
+        """Return `Speeds.exchange`."""
+        return min(cost.flight for cost in costs) if self.overlaps else 0.0
+
+    def is_too_long(self, length: int, flight: float, overhead: float) -> bool:
+        """Whether the link and the CPU would allow much shorter rounds."""
+        return self._allowed(HEADROOM * self._needed(flight, overhead)) <= WORTH_SHRINKING * length
 
     def is_cpu_bound(self, flight: float, overhead: float) -> bool:
         return self._needed(0.0, overhead) > self._needed(flight, 0.0)
@@ -129,7 +152,7 @@ class LengthRule:
 
     def _allowed(self, steps: float) -> int:
         """Round up to a length of which the longest delay is a whole number of steps."""
-        steps = max(steps, self.fragments, SHORTEST_BALANCED if self.balance else 1)
+        steps = max(steps, self.fragments)
         return STALENESS_DIVISOR * math.ceil(steps / STALENESS_DIVISOR)
 
     def resumed(self, saved: Agreement) -> Agreement:
@@ -143,7 +166,9 @@ class AutoLength(Piggyback):
 
     Attributes:
         steps: the delay that the slowest link needs. The owner limits it.
-        costs: those of the last decision, by worker; empty before the first.
+        costs: those of the last decision, by worker that trains; empty before the first.
+        has_straggler: whether a worker had less than half of the highest speed then.
+        balancer: that of `balance`. Its piggyback has to precede this one.
     """
 
     def __init__(self, rule: LengthRule, rank: int, workers: int, time: TimeSplit) -> None:
@@ -154,10 +179,12 @@ class AutoLength(Piggyback):
         self.costs: list[Costs] = []
         self.steps = self.agreement.after
         self.rule = rule
+        self.has_straggler = False
+        self.balancer: Balancer | None = None
         self._rank = rank
         self._laps = LapTimer(time)
         self._flight = Flight()
-        self._recent: deque[Costs] = deque(maxlen=3)
+        self._recent: deque[Costs] = deque(maxlen=_RECENT_ROUNDS)
 
     def initial_table(self, kv: KVStore) -> NDArray:
         """A checkpoint's agreement goes through the servers, so that workers without that checkpoint get it too."""
@@ -170,6 +197,12 @@ class AutoLength(Piggyback):
         table = np.zeros_like(self.table)
         table[0, : len(agreement)] = agreement
         return table
+
+    def shorten_first_round(self, kv: KVStore) -> None:
+        """All ranks call it, before the job's first step."""
+        self.rule = replace(self.rule, first_length=FIRST_BALANCED_LENGTH)
+        self.define(kv)
+        self.after_round()
 
     def user_state(self) -> dict[str, str]:
         return {SCHEDULE: msgspec.json.encode(_Saved(1, self.agreement)).decode()}
@@ -192,14 +225,22 @@ class AutoLength(Piggyback):
         costs = Costs()
         if grid.last_start(self.job_step) == self.job_step:  # else it is the extra round of `finish`
             costs = self._measure()
+        if self.balancer is not None:
+            costs = costs._replace(speed=self.balancer.speed)
         self.own[self._rank] = [*agreement, *(math.ceil(cost * _FIXED_POINT) for cost in costs)]
         return self.own
 
     def _measure(self) -> Costs:
         lap = self._laps.take()
         flight, self._flight = self._flight, Flight()
-        if flight.seconds and lap.steps > 0 and lap.training_seconds > 0:
-            pace = lap.steps / lap.training_seconds
+        if not lap.own_steps:
+            # The others' recent flights include their wait for this worker, so no decision may rest on those.
+            is_settled = self.balancer is None or self.balancer.standby_rounds >= _RECENT_ROUNDS
+            return Costs(stands_by=is_settled)
+        if flight.seconds and lap.training_seconds > 0:
+            pace = lap.own_steps / lap.training_seconds
+            if self.balancer is not None:  # steps are those of the fastest worker
+                pace /= self.balancer.relative_speed
             transfer = flight.seconds - flight.idle_seconds
             overhead = lap.blocked_seconds - lap.waited_seconds
             self._recent.append(Costs(pace * flight.seconds, pace * transfer, pace * overhead, flight.seconds))
@@ -222,7 +263,11 @@ class AutoLength(Piggyback):
         self.agreement = min(Agreement._make(row[:width]) for row in rows)
         costs = [Costs._make(cell / _FIXED_POINT for cell in row[width:]) for row in rows]
         self.steps = self.agreement.after
-        if all(cost.flight for cost in costs):  # one that has just joined may be the straggler
-            self.costs = costs
+        training = [cost for cost in costs if not cost.stands_by]
+        if training and all(cost.flight for cost in training):  # one that has just joined may be the straggler
+            self.costs = training
+            self.has_straggler = 2 * min(cost.speed for cost in costs) < max(cost.speed for cost in costs)
+            if self.balancer is not None:
+                self.balancer.exchange = self.rule.overlapped_exchange(training)
             self.agreement = self.rule.decide(self.agreement, costs)
             self.steps = math.ceil(MARGIN * max(cost.longest_flight for cost in costs))

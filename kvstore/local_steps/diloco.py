@@ -5,7 +5,7 @@ Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Mo
 - Each worker w takes H steps with its inner optimizer, from the global weights x to x_w.
 - It pushes the pseudo-gradient x - x_w.
 - The servers average over the workers and take one step of the outer optimizer, `diloco`: SGD with Nesterov momentum.
-  By default it has no momentum, and its step grows with the number of workers (`scaled`).
+  By default its step grows with the number of workers (`scaled`, `scaling`).
 - All workers continue from the new x. Their inner optimizers keep their state.
 
 A worker thus communicates once every H steps, and its traffic can be compressed to two bits per element.
@@ -39,12 +39,14 @@ from kvstore.compression.policy import AUTO
 from kvstore.errors import ConfigError, KVStoreError, is_aborted
 from kvstore.local_steps.advice import Advisor
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
+from kvstore.local_steps.auto_scale import AutoScale
 from kvstore.local_steps.catch_up import CatchUp
 from kvstore.local_steps.fragment import Fragment
-from kvstore.local_steps.outer import Merge, outer_optimizer
-from kvstore.local_steps.ownership import check_owner, is_owner, take_over
+from kvstore.local_steps.outer import Merge, is_auto_scaled, outer_optimizer, with_auto_scale
+from kvstore.local_steps.ownership import check_owner, is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.periodic import PeriodicSteps
+from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
@@ -95,6 +97,9 @@ class LocalSteps:
     the store's optimizer and compression, so a store supports only one instance at a time: the one created last.
     """
 
+    _scales_by_default = False
+    """Only a binding can apply `auto_scale` to the inner optimizer without the script's help."""
+
     def __init__(
         self,
         kv: KVStore,
@@ -105,6 +110,7 @@ class LocalSteps:
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
+        auto_scale: bool | None = None,
         compression_params: Mapping[str, Any] | str | None = AUTO,
         delay: Delay | None = None,
         fragments: int | None = None,
@@ -128,6 +134,8 @@ class LocalSteps:
                 workers a round has. 'spectral' takes their square roots and keeps about the norm; 'mean' is the plain
                 mean. None means 'scaled', or 'mean' if `outer_lr` or `outer_momentum` is given or the codec uses error
                 feedback.
+            auto_scale: True scales the job to its machines. The servers add outer momentum, and the script has to
+                apply the factors of `scaling` to its Adam. None means False.
             compression_params: as in `KVStore.set_gradient_compression`; None sends full precision.
             delay: the number of steps between starting a round and applying its result; less than `sync_every`.
                 'auto' follows the measured duration of the rounds, up to a third of `sync_every`. None means 0, or
@@ -158,13 +166,17 @@ class LocalSteps:
         every = sync_interval(sync_every, every)
         learning_rate = aliased(Rate, outer_lr=outer_lr, learning_rate=learning_rate)
         momentum = aliased(Decay, outer_momentum=outer_momentum, momentum=momentum)
+        outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
+        scales_by_default = self._scales_by_default and every == "auto" and auto_scale is None
+        outer = with_auto_scale(outer, auto_scale, scales_by_default)
         self._settings = Settings(
             timing=check_timing(every, delay, fragments, balance, len(named)),
-            outer=outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge),
+            outer=outer,
             compression_params=compression_params,
             round_deadline=deadline_seconds(round_deadline, compression_params),
             outlier_factor=check_outlier_factor(outlier_factor),
             cpu_offload=convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps"),
+            auto_scale=scales_by_default or is_auto_scaled(outer),
         )
         check_equal_on_all_ranks(kv, self._settings, list(named))
 
@@ -181,7 +193,7 @@ class LocalSteps:
         self._attached: list[Piggyback] = []
         self.start = self._begin(arrays)
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
-        if every == "auto":
+        if every == "auto" or self._settings.auto_scale:
             kv.checkpoints.after_load(self._after_store_load)
 
     def _begin(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -197,11 +209,14 @@ class LocalSteps:
             if not settings.cpu_offload:
                 device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
             self._fragments = Partition(kv, named, schedule, settings.outlier_factor, device)
-            if schedule.balancer is not None:  # it ignores a checkpoint's speeds, which may be other machines'
-                schedule.balancer.define(kv)
-                self._fragments.first.piggybacks.append(schedule.balancer)
+            if schedule.balancer is not None:
+                self._fragments.attach_balancer(schedule.balancer)
             if schedule.auto is not None:
                 self._fragments.attach(schedule.auto, is_resumed=False)
+            if settings.auto_scale and kv.num_workers > 1:
+                schedule.auto_scale = AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
+                self._fragments.attach(schedule.auto_scale, is_resumed=False)
+                schedule.auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
         self._phase = _Phase.TRAINING
         self._synced = True
         """Whether all workers have the same weights, once they have applied the result of the last round."""
@@ -257,6 +272,7 @@ class LocalSteps:
         if starting or ending or self.steps == 0 or self._phase is _Phase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
         self._count_step(weights)
+        self._tell(self._advisor.scaling())
         self._synced = bool(starting) and self._schedule.rounds_synchronize_all
         if not (starting or ending):
             self._follow_fragments()
@@ -299,6 +315,8 @@ class LocalSteps:
         self._periodic.after_step()
         if self._fragments.first in ending:
             self._tell(self._advisor.after_round(len(self.kvstore.workers)))
+            if standby := self._advisor.standby(self.kvstore.rank):
+                log.warning("%s", standby)
         return arrays
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -322,8 +340,9 @@ class LocalSteps:
             self.set_weights(weights)
         last_step = self._schedule.common_step()
         arrays = self._catch_up_if_behind(arrays)
-        while self.steps < last_step:
-            arrays = self.step(arrays)
+        with self._schedule.idling():
+            while self.steps < last_step:
+                arrays = self.step(arrays)
 
         with self._synchronizing():
             pending = [fragment for fragment in self._fragments if fragment.pending is not None]
@@ -380,6 +399,12 @@ class LocalSteps:
         return self._schedule.length
 
     every = sync_every
+
+    @property
+    def scaling(self) -> Scaling:
+        """The factors of `auto_scale` for the next step. Without it, they change nothing."""
+        auto_scale = self._schedule.auto_scale
+        return Scaling() if auto_scale is None else auto_scale.scaling(self.sync_every)
 
     @property
     def max_delay(self) -> int:
@@ -489,13 +514,21 @@ class LocalSteps:
         self._follow_fragments()
 
     def _after_store_load(self, checkpoint: Checkpoint) -> None:
-        """Continue with the checkpoint's round length. Unlike `load_state_dict`, the store's `load` is a collective."""
-        if is_owner(self.kvstore, self._token) and self._schedule.auto is not None:
+        """Continue with the checkpoint's length and scaling. Unlike `load_state_dict`, `load` is a collective."""
+        if not is_owner(self.kvstore, self._token):
+            return
+        self._follow_loaded_optimizer()
+        if self._schedule.auto is not None and self._schedule.length_adapts:
             self._fragments.join()
             if SCHEDULE not in checkpoint.extra[USER_STATE]:  # a load keeps the entries that the checkpoint lacks
                 self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
             self._schedule.auto.define(self.kvstore)
             self._schedule.auto.after_round()
+
+    def _follow_loaded_optimizer(self) -> None:
+        if self._schedule.auto_scale is not None:
+            keep_auto_scale(self.kvstore, self._settings.outer)
+            self._schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self._settings.outer)
 
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
         if self._phase is _Phase.RESUMING_WITHOUT_STORE:
@@ -503,7 +536,8 @@ class LocalSteps:
         for fragment in self._fragments:
             if self.steps == 0:
                 fragment.observe_first_step(weights)
-            fragment.local_steps += 1
+            if not self._schedule.is_idle:
+                fragment.local_steps += 1
         self._schedule.count_step()
         self._entered_at_finish = False
         self._phase = _Phase.TRAINING
@@ -610,7 +644,7 @@ class LocalSteps:
             self._follow_fragments()
             self._synced = entry.is_final or (self._schedule.is_at_round and self._schedule.rounds_synchronize_all)
             if self._schedule.balancer is not None:
-                self._schedule.balancer.restart_timer()
+                self._schedule.balancer.after_catch_up()
             if entry.keeps_step:
                 return None
             return write(arrays, self._fragments.reset())

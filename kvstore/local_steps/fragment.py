@@ -97,8 +97,9 @@ class Fragment:
         self._detector.observe(math.hypot(*norms.values()), steps, self._schedule.grid.length(steps - 1))
 
         round.contribution = self._contribution(round.sent, norms)
+        work = self._schedule.work(self.local_steps)
         for gradient in gradients.values():
-            gradient.contribution = round.contribution
+            gradient.contribution, gradient.work = round.contribution, work
         round.external_updates = self._take_external_updates(norms, frozen)
         self._make_pending(round)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError, nearest_first
-from kvstore.local_steps.outer import Merge, outer_optimizer
+from kvstore.local_steps.outer import Merge, outer_optimizer, with_auto_scale
 from kvstore.local_steps.settings import check_delay, check_outlier_factor, deadline_seconds, sync_interval
 from kvstore.validation import convert_value
 
@@ -19,7 +19,7 @@ OPTION = "--local-steps-option"
 DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
 _TYPES: dict[str, Any] = {
     **dict.fromkeys(("sync_every", "delay", "round_deadline", "compression_params", "exclude", "weight_copies"), Any),
-    **dict.fromkeys(("share_data", "balance", "cpu_offload", "detect_edits", "sync_frozen"), bool),
+    **dict.fromkeys(("share_data", "auto_scale", "balance", "cpu_offload", "detect_edits", "sync_frozen"), bool),
     **dict.fromkeys(("outer_lr", "outer_momentum", "outlier_factor"), float | None),
     "outer_merge": Merge,
     "fragments": int,
@@ -70,7 +70,8 @@ def _checked(given: Mapping[str, Any]) -> dict[str, Any]:
     check_delay(settings["delay"], interval)
     check_outlier_factor(settings.get("outlier_factor"))
     deadline_seconds(settings.get("round_deadline"), compression)
-    outer_optimizer(
+    outer = outer_optimizer(
         settings.get("outer_lr"), settings.get("outer_momentum"), interval, compression, settings.get("outer_merge")
     )
+    with_auto_scale(outer, settings.get("auto_scale"), is_on_by_default=False)
     return settings

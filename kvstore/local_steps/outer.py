@@ -1,11 +1,12 @@
 """The outer optimizer: the step that the servers take with the mean pseudo-gradient, and its default settings.
 
-The default is the scaled merge, at rate 1 and without momentum (docs/measured/outer.md).
+The default is the scaled merge, at rate 1. It has momentum only under `auto_scale`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import copy
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal, TypeAlias
 
 import numpy as np
@@ -15,11 +16,14 @@ from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference import outer as reference
 from kvstore.compression.policy import CompressionPolicy
 from kvstore.compression.registry import feedback_enabled, make_codec
+from kvstore.local_steps.scaled import scaled_merge
+from kvstore.local_steps.scaling import count_machines, scaling_for
 from kvstore.local_steps.spectral import flatten_spectra
 from kvstore.optimizer.rules import Decay, MomentumParams, MomentumRule, Rates
 from kvstore.optimizer.spec import Array, OptimizerSpec, State, make_spec
 from kvstore.shared_types import Key
 from kvstore.validation import convert_value, wrong_parameter
+from kvstore.values.work import ChunkPushes
 
 Merge: TypeAlias = Literal["scaled", "spectral", "mean"]
 
@@ -29,13 +33,15 @@ class DilocoParams(MomentumParams, frozen=True, kw_only=True):
 
     With `momentum_warmup`, update t uses momentum * min(1, (t - 1) / momentum_warmup) ** 2.
     With `merge="spectral"`, the mean of a dense key goes through `flatten_spectra` first, and with "scaled" through
-    `scaled_merge`, which a server applies when it sums a round. None is "mean".
+    `scaled_merge`. None is "mean".
+    With `auto_scale`, the momentum of a round is that of `scaling_for`, if all of its workers have scaled their steps.
     """
 
     learning_rate: Annotated[float, Meta(ge=0)] = 0.7
     momentum: Decay = 0.9
     momentum_warmup: Annotated[int, Meta(ge=1)] | None = None
     merge: Merge | None = None
+    auto_scale: bool | None = None
 
 
 class Diloco(MomentumRule[DilocoParams]):
@@ -49,12 +55,35 @@ class Diloco(MomentumRule[DilocoParams]):
     Params = DilocoParams
     mean = True
     pull_feedback = False
+    _pushes: tuple[ChunkPushes, ...] = ()
+    """Empty in a store of one process."""
+
+    @property
+    def resumes_without_state(self) -> bool:
+        return bool(self.params.auto_scale)
+
+    def for_round(self, pushes: Iterable[ChunkPushes]) -> Diloco:
+        rule = copy.copy(self)
+        rule._pushes = tuple(pushes)
+        return rule
+
+    def create_state(self, n: int, dtype: np.dtype[Any]) -> State:
+        if self.params.auto_scale:
+            return {"momentum": np.zeros(n, dtype)}
+        return super().create_state(n, dtype)
 
     def update(
         self, key: Key, shape: tuple[int, ...], offset: int, value: Array, grad: Array, state: State, step: int
     ) -> Array:
         if self.params.merge == "spectral":
             flatten_spectra(grad, shape, offset)
+        elif self.params.merge == "scaled":
+            for pushes in self._pushes:
+                mean = grad[pushes.span.start - offset : pushes.span.stop - offset]
+                machines = _machines_of(pushes)
+                if machines != pushes.workers:  # a straggler's few steps must not dilute those of the others
+                    mean *= pushes.workers / machines
+                scaled_merge(mean, shape, pushes.span.start, machines, pushes.norms)
         return super().update(key, shape, offset, value, grad, state, step)
 
     def apply(self, value: Array, grad: Array, state: State, rates: Rates) -> Any:
@@ -62,14 +91,27 @@ class Diloco(MomentumRule[DilocoParams]):
         self.rescale(grad)
         if rates.wd:
             grad += value * number(rates.wd)
-        if not self.params.momentum:
+        if not (self.params.momentum or self.params.auto_scale):
             grad *= number(rates.lr)
             return value - grad
-        warmup = self.params.momentum_warmup
-        share = 1.0 if warmup is None else min(1.0, (rates.step - 1) / warmup)
         kernels = kernels_for("outer", value) if isinstance(value, np.ndarray) else reference
-        factor = number(self.params.momentum * share * share)
-        return kernels.nesterov(value, grad, state["momentum"], factor, number(rates.lr))
+        return kernels.nesterov(value, grad, state["momentum"], number(self._momentum(rates.step)), number(rates.lr))
+
+    def _momentum(self, step: int) -> float:
+        if self.params.auto_scale and self._pushes:
+            pushes = self._pushes[0]
+            if pushes.work and all(work.is_scaled for work in pushes.work):
+                length = max(work.length for work in pushes.work)
+                return scaling_for(_machines_of(pushes), length).outer_momentum
+        warmup = self.params.momentum_warmup
+        share = 1.0 if warmup is None else min(1.0, (step - 1) / warmup)
+        return self.params.momentum * share * share
+
+
+def _machines_of(pushes: ChunkPushes) -> float:
+    if not pushes.work:
+        return pushes.workers
+    return count_machines([work.steps for work in pushes.work])
 
 
 MOMENTUM_MIN_STEPS = 30
@@ -77,6 +119,7 @@ MOMENTUM_MIN_STEPS = 30
 DILOCO_MOMENTUM_MIN_STEPS = 50
 """The same for DiLoCo's 0.9, which a given `outer_lr` implies."""
 DEFAULT = make_spec("diloco", learning_rate=1.0, momentum=0.0, merge="scaled")
+AUTO_SCALED_DEFAULT = make_spec(DEFAULT, auto_scale=True)
 
 
 def outer_optimizer(
@@ -123,9 +166,29 @@ def outer_optimizer(
     return make_spec("diloco", learning_rate=lr, momentum=momentum, merge=merge)
 
 
+def with_auto_scale(outer: OptimizerSpec, auto_scale: object, is_on_by_default: bool) -> OptimizerSpec:
+    """Return a result of `outer_optimizer` under the argument `auto_scale`. Raises ParameterError."""
+    auto_scale = convert_value(auto_scale, bool | None, "auto_scale", "LocalSteps")
+    if auto_scale is None and is_on_by_default and outer is DEFAULT:
+        return AUTO_SCALED_DEFAULT
+    if not auto_scale:
+        return outer
+    if outer.params.get("merge") != "scaled" or outer.params["momentum"]:
+        allowed = (
+            "False with these settings, since it sets the momentum of the scaled merge. To use it, remove outer_lr, "
+            "outer_momentum and outer_merge, and choose a codec without error feedback"
+        )
+        raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
+    return make_spec(outer, auto_scale=True)
+
+
+def is_auto_scaled(spec: OptimizerSpec | None) -> bool:
+    return spec is not None and bool(spec.params.get("auto_scale"))
+
+
 def is_default(spec: OptimizerSpec) -> bool:
     """Return whether `outer_optimizer` chose this one without any outer setting, so a checkpoint's takes precedence."""
-    return spec is DEFAULT
+    return spec is DEFAULT or spec is AUTO_SCALED_DEFAULT
 
 
 def _codec_with_error_feedback(compression_params: Mapping[str, Any] | str | None) -> str | None:

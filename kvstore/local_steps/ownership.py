@@ -7,7 +7,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from kvstore.errors import ConfigError
-from kvstore.local_steps.outer import is_default
+from kvstore.local_steps.outer import is_auto_scaled, is_default
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.store import KVStore
 
@@ -27,6 +27,24 @@ def take_over(kv: KVStore, outer: OptimizerSpec, compression_params: Mapping[str
     elif kv.is_capable("compression"):
         kv.clear_gradient_compression()
     return token
+
+
+def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
+    """Return why the servers do not follow `auto_scale`, or None. Call it once they have any checkpoint's optimizer."""
+    if not is_auto_scaled(outer):
+        return "it needs the default outer optimizer, and a codec without error feedback"
+    if is_default(outer) and not is_auto_scaled(kv.server_optimizer()):
+        return "the job's checkpoint was trained without it. Set auto_scale=True to turn it on"
+    return None
+
+
+def keep_auto_scale(kv: KVStore, outer: OptimizerSpec) -> None:
+    """Let `auto_scale=True` override the optimizer that the store's `load` has installed. All ranks call it."""
+    if is_default(outer) or not is_auto_scaled(outer):
+        return
+    # All ranks have to look before the first one changes it.
+    if not all(kv.group.all_gather(is_auto_scaled(kv.server_optimizer()), "auto_scale", bool).values()):
+        kv.set_optimizer(outer)
 
 
 def is_owner(kv: KVStore, token: object) -> bool:

@@ -115,6 +115,11 @@ class Partition:
         elif is_resumed:
             piggyback.load_state(self._piggyback_states.get(piggyback.name))
 
+    def attach_balancer(self, balancer: Piggyback) -> None:
+        """It precedes the piggybacks that read it. It ignores a checkpoint's speeds, which may be other machines'."""
+        balancer.define(self._kv)
+        self.first.piggybacks.insert(0, balancer)
+
     def add_external_updates(self, weights: Mapping[Key, Any]) -> None:
         """Have the next rounds replace these global weights."""
         for fragment in self:

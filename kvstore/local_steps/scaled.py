@@ -8,6 +8,7 @@ all other directions. So the merge
 2. scales the result to go as far along the mean as the average worker went, but to at most sqrt(N) times its norm.
 
 For one worker, both change nothing. The unit is the chunk, so a server needs no other server's data.
+A straggler counts in N, and in the mean, by its share of the fastest worker's steps.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from functools import cache
 import numpy as np
 from threadpoolctl import ThreadpoolController
 
-from kvstore.local_steps.spectral import whole_rows
+from kvstore.local_steps.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
 BLOCK = 128
@@ -33,9 +34,9 @@ _RATIO_STEPS = 64
 
 
 @np.errstate(all="ignore")
-def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: int, norms: Collection[float]) -> None:
+def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: float, norms: Collection[float]) -> None:
     """Turn one chunk of the mean into the outer step, in place. `norms`: those of the workers' pushes, if known."""
-    if workers < 2:
+    if workers <= 1:
         return
     # BLAS threads would compete with training, and their number could change the bits.
     with _thread_pools().limit(limits=1, user_api="blas"):
@@ -48,7 +49,7 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: int,
             take_roots(matrix, workers)
         cosine = float(direction @ mean) / norm
 
-    most = MOST_FOR_TWO if workers == 2 else math.sqrt(workers)
+    most = _largest_gain(workers)
     ratio = min(most, max(1.0, math.fsum(norms) / workers / norm))
     ratio = round(ratio * _RATIO_STEPS) / _RATIO_STEPS
     if matrix is None:
@@ -57,7 +58,13 @@ def scaled_merge(mean: Array, shape: tuple[int, ...], offset: int, workers: int,
         np.multiply(direction, norm * min(ratio / cosine, most), out=mean)
 
 
-def take_roots(matrix: Array, degree: int) -> None:
+def _largest_gain(workers: float) -> float:
+    if workers >= 3:
+        return math.sqrt(workers)
+    return float(np.interp(workers, (1, 2, 3), (1, MOST_FOR_TWO, math.sqrt(3))))
+
+
+def take_roots(matrix: Array, degree: float) -> None:
     """Take that root of the singular values of a matrix of norm 1 at most, and keep its norm; in place."""
     if matrix.shape[0] > matrix.shape[1]:
         matrix = matrix.T

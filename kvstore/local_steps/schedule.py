@@ -1,18 +1,23 @@
 """`Schedule`: the steps at which one worker's rounds begin and end. Pure.
 
-It owns the step count, and the rounds' length, delay, balance and fragments. Those that adapt follow two piggybacks,
-`balancer` and `auto`, which the caller sends with the rounds of fragment 0.
+It owns the step count, and the rounds' length, delay, balance and fragments. Those that adapt follow the piggybacks
+`balancer`, `auto` and `auto_scale`, which the caller sends with the rounds of fragment 0.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from kvstore.local_steps.auto_length import AutoLength, LengthRule
+from kvstore.local_steps.auto_scale import AutoScale
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.grid import Grid
 from kvstore.local_steps.overlap import AutoDelay, longest_delay
 from kvstore.local_steps.settings import Delay, Timing, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.validation import wrong_parameter
+from kvstore.values.work import Work
 
 
 class Schedule:
@@ -20,23 +25,62 @@ class Schedule:
         fragments: their current number.
         auto: the piggyback that adapts the rounds, if a setting is "auto".
         first_length: that of a new job's first round.
+        is_idle: whether the steps that are counted now are ones that only other workers train.
     """  # fmt: skip
 
     def __init__(self, timing: Timing, rank: int, workers: int, now: float) -> None:
         self.steps = 0
         self.fragments = timing.fragments
         self.time = TimeSplit(now)
-        self.balancer = Balancer(rank, workers, self.time) if timing.balance else None
+        self.is_idle = False
+        self.balancer: Balancer | None = None
+        self.auto_scale: AutoScale | None = None
         self.auto: AutoLength | AutoDelay | None = None
         self._delay = timing.delay
         if timing.sync_every == "auto":
-            rule = LengthRule(timing.delay != 0, timing.fragments, timing.may_split, timing.balance)
+            rule = LengthRule(timing.delay != 0, timing.fragments, timing.may_split)
             self.auto = AutoLength(rule, rank, workers, self.time)
             self.first_length = rule.first().after
         else:
             self.first_length = timing.sync_every
             if timing.delay == "auto" and self.max_delay > 0:
                 self.auto = AutoDelay(timing.sync_every, rank, workers, self.time, timing.may_split)
+        if timing.balance:
+            self.balance_by(Balancer(rank, workers, self.time))
+
+    def balance_by(self, balancer: Balancer) -> None:
+        self.balancer = balancer
+        balancer.fragments = self.fragments
+        if isinstance(self.auto, AutoLength):
+            self.auto.balancer = balancer
+
+    @property
+    def own_steps(self) -> int:
+        """The steps that this worker takes in the current round."""
+        return self.length if self.balancer is None else self.balancer.own_steps(self.length)
+
+    @property
+    def stands_by(self) -> bool:
+        """Whether this worker should count an idle step now, instead of returning to its training loop."""
+        balancer = self.balancer
+        if balancer is None or balancer.end is None or self.own_steps:
+            return False
+        return self.steps < balancer.end and not balancer.is_common_step(self.steps)
+
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        was_idle, self.is_idle = self.is_idle, True
+        try:
+            yield
+        finally:
+            self.is_idle = was_idle
+
+    def work(self, own_steps: int) -> Work | None:
+        """Describe a pseudo-gradient of so many steps that is pushed now. With None, all workers count equally."""
+        is_scaled = self.auto_scale is not None and not self.auto_scale.obstacle
+        if not is_scaled and self.balancer is None:
+            return None
+        return Work(own_steps, self.grid.length(self.steps - 1), is_scaled)
 
     @property
     def length_adapts(self) -> bool:
@@ -92,12 +136,15 @@ class Schedule:
 
     def next_step(self, steps: int) -> int:
         """Return the step count after one more step of this worker."""
-        return steps + 1 if self.balancer is None else self.balancer.next_step(steps, self.grid)
+        if self.balancer is None or self.is_idle:
+            return steps + 1
+        return self.balancer.next_step(steps, self.grid)
 
     def count_step(self) -> None:
         steps = self.next_step(self.steps)
         self.time.steps += steps - self.steps
-        self.time.own_steps += 1
+        if not self.is_idle:
+            self.time.own_steps += 1
         self.move_to(steps)
 
     def move_to(self, steps: int) -> None:
@@ -107,7 +154,9 @@ class Schedule:
 
     def common_step(self) -> int:
         """Return the first step count, from this one on, that all workers have. With `balance` they skip some."""
-        return self.steps if self.balancer is None else self.grid.next_start(self.steps - 1)
+        if self.balancer is None or self.balancer.end is not None:  # none skips the end of the job
+            return self.steps
+        return self.grid.next_start(self.steps - 1)
 
     def last_start(self, fragment: int, step: int) -> int:
         """Return the last step count, up to `step`, at which a round of this fragment begins."""
@@ -124,6 +173,8 @@ class Schedule:
         step = self.next_step(self.steps)
         start = self.last_start(fragment, step)
         starts = start > self.steps  # with `balance`, a step may pass the count at which a round begins
+        if fragment and self.auto is not None and self.auto.may_split and self.auto.fragments_at(start) == 1:
+            starts = False  # a straggler's step reaches the split from a count at which this fragment did not exist
         if not (starts or is_pending):
             return False, False
         # With `balance`, a slow worker may have no step between the end of the delay and the next round.
@@ -142,5 +193,7 @@ class Schedule:
         if count == self.fragments:
             return False
         self.fragments = count
+        if self.balancer is not None:
+            self.balancer.fragments = count
         self.auto.forget_rounds()
         return True

@@ -47,6 +47,8 @@ class Settings:
     round_deadline: float | None
     outlier_factor: float | None
     cpu_offload: bool
+    auto_scale: bool
+    """Whether it was asked for or is the default, even if `outer` rules it out."""
 
 
 def check_timing(sync_every: Interval, delay: object, fragments: object, balance: object, arrays: int) -> Timing:
@@ -145,6 +147,7 @@ def check_equal_on_all_ranks(kv: KVStore, given: Settings, keys: Sequence[Key]) 
         "outer_momentum": outer.params["momentum"],
         "outer momentum warm-up": outer.params.get("momentum_warmup"),
         "outer_merge": outer.params.get("merge") or "mean",
+        "auto_scale": given.auto_scale,
     }
     if timing.fragments > 1:  # arrays are assigned to fragments by position
         settings["checksum of the arrays' names and order"] = zlib.crc32(json.dumps(keys).encode())

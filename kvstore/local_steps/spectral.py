@@ -14,9 +14,9 @@ import math
 import numpy as np
 
 from kvstore.compression.codec import chunk_length
-from kvstore.compression.codecs.balanced import columns_of
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.compression.kernels.reference.spectral import BLOCK, aligned_empty
+from kvstore.local_steps.matrices import whole_rows
 from kvstore.optimizer.spec import Array
 
 SHORT_ROW = 512
@@ -44,18 +44,6 @@ def flatten_spectra(grad: Array, shape: tuple[int, ...], offset: int) -> None:
             flatten_rows_and_columns(matrix)
         else:
             flatten_spectrum(matrix)
-
-
-def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | None:
-    """Return a view of the rows that lie wholly within a chunk, or None unless they are a matrix."""
-    if sum(size > 1 for size in shape) < 2:
-        return None
-    columns = columns_of(shape)
-    chunk = chunk[-offset % columns :]
-    rows = chunk.size // columns
-    if rows < 2 or columns < 2:
-        return None
-    return chunk[: rows * columns].reshape(rows, columns)
 
 
 @np.errstate(all="ignore")

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import importlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
 from typing import Annotated, Any, ClassVar, Generic, TypeAlias, TypeVar
 
@@ -33,6 +33,7 @@ from kvstore.optimizer.schedules import Rate, Schedule, make_schedule
 from kvstore.optimizer.torch_names import ONLY_IN_TORCH, translate
 from kvstore.shared_types import Key
 from kvstore.validation import canonical, convert_parameters, convert_value, did_you_mean, wrong_parameter
+from kvstore.values.work import ChunkPushes
 
 Array: TypeAlias = NDArray[Any]
 State: TypeAlias = dict[str, Array]
@@ -95,6 +96,15 @@ class Optimizer(ABC, Generic[P]):
     def __init__(self, params: P, spec: OptimizerSpec) -> None:
         self.params = params
         self.spec = spec
+
+    @property
+    def resumes_without_state(self) -> bool:
+        """Whether it can continue from a checkpoint that has updates, but none of its state."""
+        return False
+
+    def for_round(self, pushes: Iterable[ChunkPushes]) -> Optimizer[P]:
+        """Return the rule for one `update` of a dense key on a server, given the pushes to each of its chunks."""
+        return self
 
     @abstractmethod
     def create_state(self, n: int, dtype: np.dtype[Any]) -> State:

@@ -15,6 +15,7 @@ from kvstore.compression.copies import LazyDifference
 from kvstore.errors import NonFiniteError
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import Magnitude
+from kvstore.values.work import Work
 
 
 @dataclass(eq=False)
@@ -56,6 +57,7 @@ class PseudoGradient(LazyDifference):
         super().__init__(first, second)
         self.is_snapshot = is_snapshot
         self.contribution: Contribution | None = None
+        self.work: Work | None = None
         length = chunk_length(self.size, chunk_elements)
         chunks = (slice(start, start + length) for start in range(0, max(self.size, 1), length))
         self.chunk_norms = [LazyDifference(self._first[chunk], self._second[chunk]).norm for chunk in chunks]
@@ -73,6 +75,7 @@ class DevicePseudoGradient:
     array: Any
     chunk_norms: list[float]
     contribution: Contribution | None = None
+    work: Work | None = None
 
     @property
     def norm(self) -> float:

@@ -22,6 +22,7 @@ from kvstore.compression.codecs.none import NoneCodec
 from kvstore.errors import KVStoreError
 from kvstore.server.shard.quorum import Attendance
 from kvstore.values.dtypes import accumulator
+from kvstore.values.work import Work
 
 Array: TypeAlias = npt.NDArray[Any]
 NewArray: TypeAlias = Callable[[int, np.dtype[Any]], Array]
@@ -50,6 +51,7 @@ class Aggregate(Attendance):
         increments: the sum of all increments before; `finish` and `accumulate` add those of this round. None after a
             round without any: the codec was changed.
         norms: by rank, that of its pseudo-gradient in this chunk, before compression.
+        work: by rank, the steps that its pseudo-gradient holds.
         total: what the round came to, once it is complete: a sum, or why it is aborted.
     """
 
@@ -59,6 +61,7 @@ class Aggregate(Attendance):
         self.increments: Array | None = None
         self.total: Array | KVStoreError | None = None
         self.norms: dict[int, float] = {}
+        self.work: dict[int, Work] = {}
         self._span = slice(0, 0)
         self._dtype = accumulator(dtype)
         self._new_array = new_array
@@ -113,6 +116,7 @@ class Aggregate(Attendance):
         for rank in ranks:
             self._held.pop(rank, None)
             self.norms.pop(rank, None)
+            self.work.pop(rank, None)
             self._sent_indices.pop(rank, None)
         if self.whole_key is not None:
             self.whole_key.leave_out(ranks)

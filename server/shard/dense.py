@@ -21,6 +21,7 @@ from kvstore.server.shard.publish import publish, value_for
 from kvstore.server.shard.stored import INTEGERS, StoredChunk, StoredKey
 from kvstore.shared_types import Frame
 from kvstore.values.digests import ZEROS, digest_of
+from kvstore.values.work import ChunkPushes
 
 
 class DenseChunk(StoredChunk):
@@ -63,6 +64,8 @@ class DenseChunk(StoredChunk):
             open_round.missing_gradients -= entry.workers - 1
         for open_round, norm in zip(rounds.values(), entry.norms, strict=False):  # a plain gradient has none
             open_round.norms[rank] = norm
+            if entry.work is not None:
+                open_round.work[rank] = entry.work
         stored.count_push(push.codec, push.payload, context)
 
     def _codec_of(self, entry: PushEntry, rank: int) -> Codec:
@@ -87,6 +90,7 @@ class DenseChunk(StoredChunk):
     def optimize(
         self, stored: StoredKey, chunks: Sequence[StoredChunk], rule: Optimizer[Any], total: Array, owner: int
     ) -> None:
+        rule = rule.for_round(_pushes_to(chunk, owner) for chunk in chunks)
         update = partial(
             rule.checked_update, key=stored.key, shape=stored.shape, offset=self.start, grad=total, step=self.step + 1
         )
@@ -130,3 +134,8 @@ class DenseChunk(StoredChunk):
         self, message: WriteState, frames: Sequence[Frame], stored: StoredKey, optimizer: Optimizer[Any] | None
     ) -> None:
         write_state(message, frames, stored, self, optimizer)
+
+
+def _pushes_to(chunk: StoredChunk, owner: int) -> ChunkPushes:
+    complete = chunk.open[owner, chunk.done[owner] + 1]
+    return ChunkPushes(chunk.span, complete.gradients, list(complete.norms.values()), list(complete.work.values()))

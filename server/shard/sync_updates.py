@@ -9,8 +9,6 @@ from typing import Any
 import numpy as np
 
 from kvstore.errors import KVStoreError, PeerLeftError, PeerLostError, ServerError
-from kvstore.local_steps.outer import Diloco
-from kvstore.local_steps.scaled import scaled_merge
 from kvstore.network.messages import Gone, PushEntry
 from kvstore.optimizer.spec import Optimizer
 from kvstore.server.shard.aggregate import Aggregate, Array
@@ -64,10 +62,7 @@ class SyncUpdates(Updates):
         stored, rule = self.stored, self._rule()
         total = complete.finish(writable=rule is not None or stored.average)
         if rule is not None and rule.mean:
-            mean = _divided(total, complete.senders())
-            if isinstance(rule, Diloco) and rule.params.merge == "scaled" and not stored.row_sparse:
-                scaled_merge(mean, stored.shape, chunk.start, complete.gradients, complete.norms.values())
-            return mean
+            return _divided(total, complete.senders())
         gradients = max(complete.gradients, 1)  # without any, the total is zero
         if stored.average:
             return _divided(total, gradients)

@@ -50,6 +50,7 @@ from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
 from kvstore.local_steps.overlap import longest_delay
+from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval, check_delay, sync_interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
@@ -95,7 +96,7 @@ class LocalSteps:
         momentum: float | None = None,
         delay: Delay | None = None,
         fragments: int | None = None,
-        balance: bool = False,
+        balance: bool | None = None,
         *,
         optimizer: Optimizer | Iterable[Optimizer] | None = None,
         ddp: nn.Module | Iterable[nn.Module] | None = None,
@@ -103,6 +104,7 @@ class LocalSteps:
         outer_lr: float | None = None,
         outer_momentum: float | None = None,
         outer_merge: Merge | None = None,
+        auto_scale: bool | None = None,
         round_deadline: float | str | timedelta | None = None,
         outlier_factor: float | None = OUTLIER_FACTOR,
         replica_size: int | None = None,
@@ -120,6 +122,10 @@ class LocalSteps:
                 includes it in checkpoints. With None, all optimizers of the process are hooked and searched for.
             ddp: the DDP wrapper, or a sequence of them, if `model` neither is nor contains it; () if there is none
                 (see `add_ddp`). With None, a process that has a process group is searched for wrappers.
+            auto_scale: scales Adam's learning rate and beta1, and the outer momentum, to the job's machines; see
+                `scaling`. None means True with `sync_every='auto'`, unless an `outer_*` setting is given or the job
+                resumes from a checkpoint without it. The optimizer's `param_groups` keep the script's values.
+            balance: None means True with `sync_every='auto'` and `share_data`, unless `group_spans_replicas`.
             kvstore: a synchronous store, or the name of one; no other binding may use it.
             replica_size: the number of consecutive ranks to which a DDP over all processes is narrowed. None: each
                 machine is a replica, or each process if there is only one machine.
@@ -151,6 +157,7 @@ class LocalSteps:
             "learning_rate": learning_rate, "momentum": momentum, "compression_params": compression_params,
             "delay": delay, "fragments": fragments, "balance": balance, "outer_merge": outer_merge,
             "round_deadline": round_deadline, "outlier_factor": outlier_factor, "cpu_offload": cpu_offload,
+            "auto_scale": auto_scale,
         }  # fmt: skip
         check_switch(detect_edits)
         reshard(model)
@@ -179,7 +186,6 @@ class LocalSteps:
         self.group_spans_replicas = group_size > self.replica_size
         if sync_frozen is None:
             sync_frozen = self.group_spans_replicas
-        self._balance = balance
         self._has_deadline = round_deadline is not None
         self._link = WorkerLink(layout, self._parameters)
         with self._copies.following(at_start=True), self._link.call():
@@ -233,6 +239,11 @@ class LocalSteps:
     def sync_every(self) -> int:
         """The steps of the current round. With 'auto' it changes, in all processes in the same step."""
         return self._link.status.sync_every
+
+    @property
+    def scaling(self) -> Scaling:
+        """The factors that `auto_scale` applies in the next optimizer step. If it is off, they change nothing."""
+        return self._steps.inner_scaling.current
 
     @property
     def next_round(self) -> int:
@@ -296,6 +307,15 @@ class LocalSteps:
         self._link.check_open()
         if self._optimizers.add(optimizers):
             self._copies.align()
+        self._steps.scale_optimizers()
+
+    def add_interval(self, steps: int) -> None:
+        """Have `steps` visit each multiple of this number, even on a straggler. Every process calls it.
+
+        Use it for an interval at which the script evaluates or saves. Each visit may cost the job a straggler's step.
+        """
+        steps = convert_value(steps, Annotated[int, Meta(ge=1)], "steps", "LocalSteps.add_interval")
+        self._link.run(lambda worker: worker.add_interval(steps))
 
     def add_ddp(self, wrapper: nn.Module) -> None:
         """Give a DDP wrapper of the model that was created later, and narrow it. Every rank calls it.
@@ -318,6 +338,7 @@ class LocalSteps:
         with self.schedules.registering(stateful_objects), self._copies.loading():
             self._checkpoints.register(stateful_objects)
         self._copies.align()
+        self._steps.scale_optimizers()
 
     keep = register_state
 
@@ -388,7 +409,8 @@ class LocalSteps:
     ) -> Samples:
         """Let the rounds divide a stream, or so many samples, for the framework bindings. Scripts use `share_data`."""
         replica = self._layout.replica
-        self._steps.samples = start_sharing(replica, self._link, size, seed, per_step, settings, bool(self._balance))
+        job_runs_loop = settings is not None and not self.group_spans_replicas
+        self._steps.samples = start_sharing(replica, self._link, size, seed, per_step, settings, job_runs_loop)
         return self._steps.samples
 
     def step(self) -> None:
@@ -404,31 +426,19 @@ class LocalSteps:
                 "launch without --checkpoint-dir, --resume and KVSTORE_CHECKPOINT_DIR, and use its own checkpoints"
             )
         self._refresh()
-        link = self._link
-        is_round = link.syncs_next
+        is_round = self._link.syncs_next
         self._copies.count_step(is_round)
         self._round_check.before_step()
         with contextlib.ExitStack() as stack:
             if is_round:
                 stack.enter_context(self._copies.in_train_mode())
                 stack.enter_context(self._writing_weights())
-            self._steps.count_step()
-            steps_before = link.steps
-            is_round = link.syncs_next  # counting the first step refreshes the worker's status
-            self._steps.collective_watch.step(is_round)
-            self.schedules.before_local_step(is_round)
-            if is_round:
-                with self._steps.round(steps_before + 1) as worker:
-                    if worker is not None:
-                        link.edits.before_round()
-                        self._steps.synchronize(worker)
-            else:
-                with link.call(between_rounds=True) as worker:
-                    if worker is not None:
-                        link.edits.report_loaded_shards()
-                        worker.step()
-            self.schedules.after_local_step(steps_before, is_round)
+            self._steps.take_step()
         self._round_check.after_step()
+        if self._steps.stands_by:
+            with self._copies.in_train_mode(), self._writing_weights():
+                self._steps.stand_by()
+            self._round_check.after_load()
 
     def finish(self) -> None:
         """Give all processes one `state_dict`: the weights by a last, shorter round, and the rest from rank 0.
@@ -468,6 +478,7 @@ class LocalSteps:
         self._link.run(Worker.close)
         self._link.close()
         self._optimizers.close()
+        self._steps.inner_scaling.close()
         self.schedules.close()
         self._layout.close()
 

@@ -20,6 +20,7 @@ from kvstore.bindings.torch.local_steps.requests import Requests
 from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
+from kvstore.local_steps.scaling import Scaling
 from kvstore.runtime.termination import Watch, is_ending, outlive_leader
 from kvstore.shared_types import Failure
 
@@ -95,6 +96,13 @@ class WorkerLink:
         if self.worker is None:
             return self.status.steps
         return self.worker.steps
+
+    @property
+    def scaling(self) -> Scaling:
+        """The factors of `auto_scale`, which are equal in all processes of the replica."""
+        if self.worker is not None and self._layout.replica.size == 1:
+            return self.worker.scaling  # as in `syncs_next`
+        return self.status.scaling or Scaling()
 
     @property
     def syncs_next(self) -> bool:

@@ -38,6 +38,10 @@ class ScheduleReports(Piggyback):
         for index, report in enumerate(reports[:MAX_SCHEDULERS]):
             self.own[self._rank, index] = report
 
+    def withdraw(self) -> None:
+        """Send none until the next `send`: this worker's schedulers do not move while it is idle."""
+        self.own[self._rank] = 0
+
     def before_round(self) -> NDArray:
         self._pushed_step = int(self.own[self._rank, 0, 0])
         return self.own

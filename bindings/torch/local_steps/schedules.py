@@ -138,6 +138,10 @@ class Schedules:
         entry.position = position
         entry.chain.move_to({scheduler: position()})
 
+    def hook(self, optimizer: Optimizer) -> None:
+        """Hook an optimizer now, so that its later hooks see the learning rate of schedulers that are yet to come."""
+        self._hooks.add(optimizer)
+
     def before_local_step(self, is_round: bool) -> None:
         for entry in self._registered_only():
             if entry.steps_later is None:

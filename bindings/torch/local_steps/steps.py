@@ -5,13 +5,15 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 from kvstore.bindings.torch.checkpoint.local_steps_replica import ReplicaCheckpoints
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
+from kvstore.bindings.torch.edits.hooks import unwrap
 from kvstore.bindings.torch.local_steps.collectives import CollectiveWatch
 from kvstore.bindings.torch.local_steps.data.samples import Samples, warn_if_elastic
+from kvstore.bindings.torch.local_steps.inner_scaling import InnerScaling
 from kvstore.bindings.torch.local_steps.layout import Layout
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
@@ -19,6 +21,7 @@ from kvstore.bindings.torch.local_steps.recovery import recover
 from kvstore.bindings.torch.local_steps.schedules import Schedules
 from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters, is_sharded
+from kvstore.errors import ParameterError
 from kvstore.group.description import Subject
 
 log = logging.getLogger("kvstore")
@@ -50,15 +53,52 @@ class ReplicaSteps:
         self.collective_watch = CollectiveWatch(layout.near_ranks)
         self._has_stepped = False
         self._warned_of_averaging = False
+        self.inner_scaling = InnerScaling(lambda: link.scaling, self.schedules.hook)
+        self.scale_optimizers()
 
-    def count_step(self) -> None:
+    def scale_optimizers(self) -> None:
+        """Apply `auto_scale` to the optimizers that were given, or else to the registered ones."""
+        if self._link.status.scaling is None:
+            return
+        self.inner_scaling.add(self._optimizers.given)
+        if not self._optimizers.are_given:
+            for stateful in self._checkpoints.registered:
+                with suppress(ParameterError):  # it is no optimizer
+                    self.inner_scaling.add([unwrap(stateful)])
+
+    def _count_step(self) -> None:
         self.steps_taken += 1
+        self.inner_scaling.restore()
+        worker = self._link.worker
+        if worker is not None and worker.schedule.auto_scale is not None:
+            worker.schedule.auto_scale.inner_obstacle = self.inner_scaling.obstacle
         if self.samples is not None:
             self.samples.count_step()
         if not self._has_stepped:
             self._before_first_step()
         if self._link.process_edits is not None:
             self._link.process_edits.count_local_step()
+
+    @property
+    def stands_by(self) -> bool:
+        return self._link.status.stands_by and not self._link.status.should_stop
+
+    def stand_by(self) -> None:
+        """Take part in the rounds without training, for as long as this replica would delay them."""
+        steps_before = self._link.steps
+        while self.stands_by:
+            # One call for each round, so that no follower waits for longer than that.
+            with self.round(self._link.steps) as worker:
+                if worker is None:
+                    continue
+                worker.schedule_reports.withdraw()
+                self._link.edits.detect()
+                with worker.schedule.idling():
+                    has_result = False
+                    while worker.schedule.stands_by and not has_result:
+                        has_result = worker.writes_next
+                        self._idle_step(worker)
+        self.schedules.after_local_step(steps_before - 1, is_round=True)  # as one long step
 
     def finish(self) -> None:
         with self.round(self._link.steps) as worker:
@@ -75,6 +115,26 @@ class ReplicaSteps:
         if self.samples is not None:
             self.samples.after_load()
 
+    def take_step(self) -> None:
+        """Let the worker count the step, and keep the schedulers at the step count."""
+        link = self._link
+        self._count_step()
+        steps_before = link.steps
+        is_round = link.syncs_next  # counting the first step refreshes the worker's status
+        self.collective_watch.step(is_round)
+        self.schedules.before_local_step(is_round)
+        if is_round:
+            with self.round(steps_before + 1) as worker:
+                if worker is not None:
+                    link.edits.before_round()
+                    self.synchronize(worker)
+        else:
+            with link.call(between_rounds=True) as worker:
+                if worker is not None:
+                    link.edits.report_loaded_shards()
+                    worker.step()
+        self.schedules.after_local_step(steps_before, is_round)
+
     def synchronize(self, worker: Worker) -> None:
         """Take a step of the worker that begins or ends a round."""
         writes = worker.writes_next
@@ -83,7 +143,7 @@ class ReplicaSteps:
         worker.settle_checkpoint()
 
     def _idle_step(self, worker: Worker) -> None:
-        """Within `finish`, count a step that only other workers have trained."""
+        """Count a step that only other workers have trained."""
         if worker.syncs_next:
             self._link.edits.before_idle_round()
             self.synchronize(worker)

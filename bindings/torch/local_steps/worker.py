@@ -33,10 +33,11 @@ from kvstore.bindings.torch.model.parameters import Change, Parameters, as_store
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.group.description import Subject
-from kvstore.local_steps.diloco import LocalSteps as ArrayLocalSteps
+from kvstore.local_steps.for_bindings import BoundLocalSteps
 from kvstore.local_steps.last_step import LastStep
 from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.step_count import steps_after
 from kvstore.piggyback import is_piggyback_key
@@ -71,6 +72,9 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     times_left_out: int = 0
     workers: tuple[int, ...] = ()
     should_stop: bool = False
+    stands_by: bool = False
+    scaling: Scaling | None = None
+    """None without `auto_scale`."""
 
 
 class Worker:
@@ -78,7 +82,6 @@ class Worker:
 
     Attributes:
         facts: the table that is sent with each round.
-        ledger: that of the `ElasticSampler`, if there is one.
         has_loaded_state: whether the registered objects get their state from a checkpoint.
         after_handover: called when registered modules have received another worker's state.
     """
@@ -101,7 +104,7 @@ class Worker:
         self._keys = BindingKeys(store, succeeds=True)
         self._keys.claim_optimizer()
         try:
-            self._local = ArrayLocalSteps(store, self._tensors(), **settings)
+            self._local = BoundLocalSteps(store, self._tensors(), **settings)
         except BaseException as error:  # a refused setting must not keep the next `LocalSteps` from the store
             self._keys.release()
             if isinstance(error, MismatchError) and '"module.' in str(error):
@@ -112,7 +115,6 @@ class Worker:
         self._last_step = LastStep(self._local)
         self._times_left_out = 0
         self._earlier_step_jumps = int(store.checkpoints.lacks_own_checkpoint or store.checkpoints.resumes_without_file)
-        self.ledger: LedgerPiggyback | None = None
         _TRAINED_KEYS.setdefault(store, set()).update(parameters.tensors)
         self._was_sharded = any(map(_is_split, parameters.tensors.values()))
         self.has_loaded_state = bool(store.joined_at)
@@ -161,7 +163,15 @@ class Worker:
 
     @property
     def schedule(self) -> Schedule:
-        return self._local._schedule
+        return self._local.schedule
+
+    @property
+    def ledger(self) -> LedgerPiggyback | None:
+        return self._local.ledger
+
+    @property
+    def scaling(self) -> Scaling:
+        return self._local.scaling
 
     @property
     def syncs_next(self) -> bool:
@@ -191,6 +201,8 @@ class Worker:
             times_left_out=self._times_left_out,
             workers=self._workers,
             should_stop=bool(self.facts.result[:, Fact.STOP].any()),
+            stands_by=self.schedule.stands_by,
+            scaling=self.scaling if self.schedule.auto_scale else None,
         )
 
     def take_written(self) -> list[str]:
@@ -237,10 +249,11 @@ class Worker:
         """Have `hook` called before this worker's state is read, by `state_dict` or for a checkpoint."""
         self._state_dict_pre_hooks.append(hook)
 
-    def share_samples(self, size: int, seed: int) -> None:
-        ledger = LedgerPiggyback(self.kvstore, size, seed, self.schedule)
-        self._local.attach(ledger)
-        self.ledger = ledger
+    def share_samples(self, size: int, seed: int, job_runs_loop: bool) -> None:
+        self._local.share_samples(size, seed, job_runs_loop)
+
+    def add_interval(self, steps: int) -> None:
+        self._local.intervals.add(steps)
 
     def before_first_step(self, has_registered_optimizer: bool) -> None:
         if not self._just_resumed:
@@ -281,8 +294,9 @@ class Worker:
         stoppers = [rank for rank, stops in self.facts.received(Fact.STOP).items() if stops]
         if stoppers:
             log.warning("the job stops at step %d, because rank %d has ended its loop", self.steps, stoppers[0])
-        self._local._catch_up_if_behind(self._tensors())
-        self._last_step.reach(idle_step)
+        self._local.catch_up(self._tensors())
+        with self.schedule.idling():
+            self._last_step.reach(idle_step)
         self._byte_counts = None
         self._before_round()
         self._local.finish(self._tensors())
@@ -296,13 +310,13 @@ class Worker:
         self._last_step.reset()
         self.release_keys()
         self._local.restart(self._tensors(), steps)
-        if self.ledger is not None:
-            self.ledger.schedule = self.schedule
         self._after_load()
 
     def equalize(self) -> None:
         """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
-        self._written.update(self._parameters.tensors, self._final_state.equalize(self.is_stale))
+        # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
+        lags = self.is_stale or 2 * self.schedule.own_steps < self.schedule.length
+        self._written.update(self._parameters.tensors, self._final_state.equalize(lags))
         self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
@@ -391,11 +405,11 @@ class Worker:
 
     def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
-        return f"{progress['counts']['checksum']} {'' if self._settings['balance'] else self.steps}"
+        return f"{progress['counts']['checksum']} {'' if self.schedule.balancer else self.steps}"
 
     def announce_checkpoint(self, directory: Path, when_known: Callable[[bool], None]) -> None:
         """Note that this worker has saved. Later, `when_known` may be told whether the others have saved too."""
-        steps = 0 if self._settings["balance"] else self.steps  # with `balance`, the workers' step counts differ
+        steps = 0 if self.schedule.balancer else self.steps  # with `balance`, the workers' step counts differ
         self._checkpoint_check.note_checkpoint(directory, steps, when_known)
 
     def announce_failed_checkpoint(self) -> None:
@@ -404,6 +418,7 @@ class Worker:
     def restore(self, progress: Mapping[str, Any]) -> None:
         """Continue from a result of `progress`, once the store has loaded the servers' state."""
         self._restore_progress(progress)
+        self._local.after_restore()
         self._frozen.load_state_dict(progress.get("frozen", {}))
         self._restored_frozen += self._frozen.loaded
         self.description.after_load(self._frozen.modified.known)
@@ -435,14 +450,13 @@ class Worker:
             self._local.attach(self.schedule_reports)
 
     def _before_round(self) -> None:
-        self._local.frozen = {name for name, tensor in self._parameters.tensors.items() if not tensor.requires_grad}
+        tensors = self._parameters.tensors
+        self._local.before_round(frozen={name for name, tensor in tensors.items() if not tensor.requires_grad})
         self.registered_state.release_checkpoints()
         self._excluded_state.release_checkpoints()
         self._handover.before_round()
         self.facts.set(Fact.STOP, self._last_step.is_early)
         self.description.forget_weights(self._frozen.modified.known)
-        if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
-            self._local._advisor.last_step = self.ledger.reader.ledger.plan.end
 
     def _after_round(self) -> None:
         was_left_out = self._local.times_left_out > self._times_left_out

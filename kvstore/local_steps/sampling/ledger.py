@@ -91,6 +91,9 @@ class Ledger(msgspec.Struct, frozen=True, omit_defaults=True):
         assert self.plan is not None
         return self.plan.samples_at(step) / self.size
 
+    def ends_epoch(self, step: int) -> bool:
+        return int(self.epochs_at(step)) > int(self.epochs_at(step - 1))
+
     def length(self, shard: int) -> int:
         """Return how many samples a shard has in each epoch."""
         return (self.size - 1 - shard) // len(self.cursors) + 1

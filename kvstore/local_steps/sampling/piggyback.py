@@ -26,6 +26,9 @@ from kvstore.values.progress import LEDGER
 
 log = logging.getLogger("kvstore")
 
+LAST_ROUNDS = 4
+"""So many rounds before the job ends, stragglers stop keeping shards, which the others would have to wait for."""
+
 
 class _Saved(msgspec.Struct, omit_defaults=True):
     """The format in checkpoints, as JSON. `arrived` is the ledger of a round that is not applied yet.
@@ -104,6 +107,7 @@ class LedgerPiggyback(Piggyback):
         self.step = 0
         self._planner: Planner | None = None
         self._throughput = 0
+        self._reported: Report | None = None
         self._initial_throughputs: Mapping[int, int] = {}
 
     def start_planning(self, planner: Planner, throughput: int) -> None:
@@ -141,9 +145,15 @@ class LedgerPiggyback(Piggyback):
     def before_round(self) -> NDArray:
         self._arrived = None
         reader, row = self.reader, self.own[self._kv.rank]
+        delay = self.schedule.max_delay
         if self._planner is not None and reader.ledger.plan is not None:
-            row[self._ledger_columns :] = plan.row(reader.ledger.plan, self._report(self._planner))
-        row[: self._ledger_columns] = reader.row(self.schedule.max_delay / self._last_length())
+            self._reported = self._report()
+            row[self._ledger_columns :] = plan.row(reader.ledger.plan, self._reported)
+            delay = max(delay, self._reported.straggler_delay)
+        if self._releases_shards():
+            row[: self._ledger_columns] = reader.releasing_row()
+        else:
+            row[: self._ledger_columns] = reader.row(delay / self._last_length())
         return self.own
 
     def after_round(self) -> None:
@@ -151,6 +161,10 @@ class LedgerPiggyback(Piggyback):
         self.reader.adopt(self._next_ledger())
         self._arrived = None
         self._set_ledger(self.reader.ledger)
+        balancer, new_plan = self.schedule.balancer, self.reader.ledger.plan
+        reported, self._reported = self._reported, None
+        if balancer and new_plan and reported and new_plan.end <= reported.next_plan_at:
+            balancer.keep_previous_steps()
 
     def after_abort(self) -> None:
         self.reader.adopt(self.reader.ledger)
@@ -193,12 +207,26 @@ class LedgerPiggyback(Piggyback):
             return False
         return _data_of(saved) == (Ledger, size.samples, self.reader.ledger.seed)
 
-    def _report(self, planner: Planner) -> Report:
-        step, throughput = self.step, self._throughput
-        if planner.balance:
-            step = self.schedule.grid.next_start(step - 1)  # a slow worker's step counts for several
-            throughput = math.ceil(self.reader.speed * planner.period / self._last_length()) or throughput
-        return self._report_at(step, throughput, len(self.reader.drawn))
+    def _report(self) -> Report:
+        schedule, prefetched = self.schedule, len(self.reader.drawn)
+        if schedule.balancer is None:
+            return self._report_at(self.step, self._throughput, prefetched)
+        own, length = schedule.own_steps, schedule.length
+        report = self._report_at(schedule.steps, math.ceil(self._throughput * own / length), prefetched)
+        if 1 < own < length:
+            own_steps_in_flight = math.ceil(report.delay * own / length)
+            return report._replace(straggler_delay=math.ceil(own_steps_in_flight * length / own))
+        return report
+
+    def _releases_shards(self) -> bool:
+        """Whether this is a straggler whose shards should pass to faster workers, even those that it has begun."""
+        schedule, ledger, planner = self.schedule, self.reader.ledger, self._planner
+        if planner is None or ledger.plan is None or 2 * schedule.own_steps > schedule.length:
+            return False
+        if not schedule.own_steps:
+            return True
+        per_round = ledger.plan.throughput * schedule.length / planner.period
+        return planner.epochs is not None and ledger.plan.end_samples - sum(ledger.cursors) <= LAST_ROUNDS * per_round
 
     def _report_at(self, step: int, throughput: int, prefetched: int = 0) -> Report:
         next_round = self.schedule.grid.next_start(step)
@@ -211,6 +239,11 @@ class LedgerPiggyback(Piggyback):
 
     def _set_ledger(self, ledger: Ledger) -> None:
         self.reader.ledger = ledger
+        balancer = self.schedule.balancer
+        if balancer is not None and self._planner is not None and ledger.plan is not None:
+            balancer.end = ledger.plan.end
+            if self._planner.epochs is not None:
+                balancer.ends_epoch = ledger.ends_epoch
         self._kv.checkpoints.user_state[LEDGER] = _encode(_saved(ledger))
 
     def _next_ledger(self) -> Ledger:

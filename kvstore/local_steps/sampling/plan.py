@@ -24,12 +24,14 @@ class Report(NamedTuple):
 
     step: int
     throughput: int
-    """The samples that it trains on in the planner's `period`."""
+    """The samples that it trains on in the planner's `period`, from this step on. 0 on standby."""
     delay: int
     """The most steps until this round's result is applied."""
     next_plan_at: int
     """The latest step at which the next round's is."""
     prefetched: int = 0
+    straggler_delay: int = 0
+    """In place of `delay` if it is more: a straggler gets the result only between two of its steps."""
 
 
 _PLAN_COLUMNS = 6
@@ -51,7 +53,6 @@ class Planner:
     epochs: float | None
     steps: int | None
     period: int
-    balance: bool = False
 
     def at_start(self, ledger: Ledger, reports: Mapping[int, Report]) -> Plan:
         """Return the plan of a job that begins or resumes. That of a checkpoint stays unless the job has changed."""
@@ -75,6 +76,9 @@ class Planner:
         earlier = Plan(start, start_samples, end, end_samples, initial_steps, throughput)
         applied_at = reports[fastest].step + reports[fastest].delay
         if earlier.end <= applied_at:  # the workers stop before they have this round's result
+            return earlier
+        reports = {rank: report for rank, report in reports.items() if report.throughput}
+        if not reports:  # only workers on standby are left, and their next reports will have their throughput
             return earlier
         plan = self._plan(ledger, reports, applied_at, earlier.samples_at(applied_at), initial_steps)
         return msgspec.structs.replace(plan, earlier=earlier)
@@ -109,10 +113,8 @@ class Planner:
         next_plan_at = max(report.next_plan_at for report in reports.values())
         if last_step > next_plan_at:
             return last_step
-        if self.balance and remaining:
-            # A worker's steps per round may change, so only the next plan can tell whether the data has been seen.
-            return next_plan_at + 1
 
+        last_step = max(last_step, step + max(report.straggler_delay for report in reports.values()))
         # No later plan could correct this one, and no shard changes hands before the next. So the slowest owner counts.
         for owner, count in missing.items():
             if count == 0:
@@ -120,7 +122,8 @@ class Planner:
             if owner in reports:
                 # It first trains on what it has prefetched, and during the delay on the shards that it had before.
                 report = reports[owner]
-                done_at = step + report.delay + self._steps_for(count + report.prefetched, report.throughput)
+                delay = max(report.delay, report.straggler_delay)
+                done_at = step + delay + self._steps_for(count + report.prefetched, report.throughput)
             else:
                 done_at = next_plan_at + self._steps_for(count, throughput)
             last_step = max(last_step, done_at)

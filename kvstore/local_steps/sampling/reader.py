@@ -92,6 +92,11 @@ class Reader(msgspec.Struct):
         self.speed = 0
         return self.ledger.row(self.cursors, kept, demand)
 
+    def releasing_row(self) -> list[int]:
+        """Return a row that keeps no shard. Their next owners may repeat what this worker trains on until `adopt`."""
+        speed, self.speed = self.speed, 0
+        return self.ledger.row(self.cursors, (), speed)
+
     def adopt(self, ledger: Ledger) -> None:
         """Continue with the ledger after a round."""
         self.ledger, self.cursors = ledger, list(map(max, self.cursors, ledger.cursors))

@@ -20,6 +20,7 @@ from kvstore.shared_types import (
     WorkerRequest,
 )
 from kvstore.values.magnitude import Magnitude
+from kvstore.values.work import Work
 
 
 class PushEntry(Entry, frozen=True):
@@ -28,7 +29,8 @@ class PushEntry(Entry, frozen=True):
     `failure`: why there is no payload: the round is aborted, unless an earlier message brought this push.
     `workers`: how many workers' gradients it sums (`kvstore/values/machine_sum`). With 0 there is no payload.
     `magnitude`: of the whole pseudo-gradient. If that is not finite, `failure` need not abort the round.
-    `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for."""
+    `norms`: of a pseudo-gradient before compression, for each chunk that the push stands for.
+    `work`: the steps that it holds."""
 
     key: Key
     chunk: Count
@@ -40,6 +42,7 @@ class PushEntry(Entry, frozen=True):
     workers: Count = 1
     magnitude: Magnitude | None = None
     norms: tuple[float, ...] = ()
+    work: Work | None = None
 
 
 class ChunkEntry(Entry, frozen=True):

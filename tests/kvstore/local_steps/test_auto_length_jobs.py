@@ -60,12 +60,13 @@ def test_a_balanced_straggler_meets_the_others_at_every_round(make_job, clock):
     def train(store):
         trainer = Auto(store, clock, balance=True, fragments=1)
         trainer.step_seconds = (1.0, 2.0)[store.rank]
-        return trainer.finish(400)
+        return trainer.finish(402)
 
     fast, slow = make_job(2, 1).parallel(train)
     assert_agree(fast, slow)
-    assert fast.lengths[100] >= 3 * 9 and 12 <= fast.lengths[400] <= 15
-    assert slow.now == pytest.approx(fast.now, rel=0.1)
+    assert fast.lengths[100] >= 3 * 9 and fast.lengths[400] == 3
+    assert [step for step in slow.lengths if step > 390] == [393, 396, 399, 402]
+    assert slow.now <= fast.now
 
 
 @each_setting

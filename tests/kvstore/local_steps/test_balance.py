@@ -11,6 +11,8 @@ import pytest
 import kvstore
 from kvstore.local_steps import balance, diloco
 from kvstore.local_steps.grid import Grid
+from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.settings import Timing
 from kvstore.local_steps.time_split import TimeSplit
 from tests.kvstore.conftest import make_job
 
@@ -60,6 +62,15 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
     if settings == {"compression_params": None}:  # each step of any worker counts equally
         steps = sum(sum(computed) / seconds for (computed, _), seconds in zip(found, SECONDS, strict=True))
         assert [mean for _, mean in found] == pytest.approx([steps / 4] * 4)
+
+
+def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
+    schedule = Schedule(Timing("auto", "auto", may_split=True, balance=True), 0, 2, 0.0)
+    schedule.auto.agreement = schedule.auto.agreement._replace(split_at=6)
+    schedule.balancer.table[:] = 1, 6
+    schedule.balancer.after_round()
+    assert schedule.update_fragments()
+    assert [schedule.due(fragment, False)[0] for fragment in range(3)] == [True, False, False]
 
 
 def test_speeds_that_come_late_count_at_once() -> None:

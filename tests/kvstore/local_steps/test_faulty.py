@@ -6,6 +6,7 @@ import pytest
 import kvstore
 from kvstore.errors import MismatchError, NonFiniteError, ParameterError
 from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.speeds import Speeds
 from tests.kvstore.conftest import make_job
 
 __all__ = ["make_job"]
@@ -123,9 +124,7 @@ def test_healthy_runs_are_bit_identical(make_job, codec, scales):
 
 
 def test_a_worker_that_takes_many_more_steps_is_no_outlier(make_job, monkeypatch):
-    monkeypatch.setattr(
-        Balancer, "after_round", lambda self: setattr(self, "_relative_speed", 0.01 if self._rank else 1)
-    )
+    monkeypatch.setattr(Balancer, "after_round", lambda self: setattr(self, "_speeds", Speeds((1, 0.01, 0.01))))
 
     def run(store):
         weights = {"w": np.zeros(4, "f4")}

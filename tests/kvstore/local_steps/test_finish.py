@@ -6,6 +6,7 @@ import pytest
 import kvstore
 from kvstore.checkpoint.periodic import latest_whole, resume_text
 from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.speeds import Speeds
 from tests.kvstore.conftest import make_job, wait_for_snapshot
 from tests.kvstore.local_steps.test_diloco import advance, start
 
@@ -46,9 +47,7 @@ def test_the_last_round_is_the_mean_and_happens_once(make_job):
 def test_workers_end_with_the_same_weights_and_can_continue(make_job, monkeypatch, settings):
     """With `balance`, rank 1 takes two steps per round, and so passes the second fragment's turn at step 13."""
     if "balance" in settings:
-        monkeypatch.setattr(
-            Balancer, "after_round", lambda self: setattr(self, "_relative_speed", 1 / 3 if self._rank else 1)
-        )
+        monkeypatch.setattr(Balancer, "after_round", lambda self: setattr(self, "_speeds", Speeds((1, 1 / 3))))
 
     def train(store):
         weights, found = start(), []

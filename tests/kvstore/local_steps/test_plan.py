@@ -24,8 +24,8 @@ SLOTS, EVERY = 6, 10
 class Job:
     """`per_step` has the samples in a step of each rank that is present."""
 
-    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0, balance=False):
-        self.planner, self.delay = Planner(epochs, steps, EVERY, balance), delay
+    def __init__(self, size, per_step, epochs=None, steps=None, delay=0, prefetch=0):
+        self.planner, self.delay = Planner(epochs, steps, EVERY), delay
         self.per_step, self.prefetch = dict(per_step), prefetch
         self.step, self.progress, self.counted, self.sent = 0, [], Counter(), None
         self.ledger = Ledger.new(size, 0, SLOTS).dealt_by({rank: n * EVERY for rank, n in per_step.items()})
@@ -117,12 +117,17 @@ def test_a_job_whose_workers_change_ends_when_the_data_has_been_seen(seed, delay
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("delay", [0, 3])
-def test_with_balance_the_job_ends_only_when_a_round_has_counted_all_samples(seed, delay):
+def test_speeds_may_change_until_the_last_plan(seed, delay):
     rng = random.Random(seed)
-    job = Job(3000, {0: 4, 1: 8, 2: 4}, epochs=2, delay=delay, balance=True)
-    job.run(lambda: job.per_step.update({rank: rng.randint(1, 8) for rank in job.per_step}))
+    job = Job(3000, {0: 4, 1: 8, 2: 4}, epochs=2, delay=delay)
+
+    def change():
+        if job.plan.end > job.report(0).next_plan_at:  # then workers keep their steps per round
+            job.per_step.update({rank: rng.randint(1, 8) for rank in job.per_step})
+
+    job.run(change)
     assert len(job.counted) == 3000 and min(job.counted.values()) == 2
-    assert job.counted.total() < 6000 + 3 * EVERY * 8 * 3 and job.progress[-1] > 0.98 * 6000
+    assert job.counted.total() < 6000 + 2 * EVERY * 8 * 3 and job.progress[-1] > 0.98 * 6000
 
 
 @pytest.mark.parametrize(("size", "prefetch"), [(400, 64), (1024, 64), (2000, 256)])

@@ -39,7 +39,7 @@ def start_sharing(
     seed: int,
     per_step: int,
     settings: DataSettings | None,
-    balance: bool,
+    job_runs_loop: bool,
 ) -> Samples:
     stream = None
     if isinstance(size, Stream):
@@ -49,10 +49,10 @@ def start_sharing(
     ledger = None
     with link.call() as worker:
         if worker is not None and replica.position == 0:
-            worker.share_samples(size, seed)
+            worker.share_samples(size, seed, job_runs_loop)
             ledger = worker.ledger
             if ledger is not None and settings is not None:
-                planner = Planner(settings.epochs, settings.steps, worker.schedule.first_length, balance)
+                planner = Planner(settings.epochs, settings.steps, worker.schedule.first_length)
                 ledger.step = worker.steps
                 ledger.start_planning(planner, per_step * replica.size * planner.period)
     if stream is not None:

@@ -1,0 +1,84 @@
+"""`BoundLocalSteps`: the array class as a binding uses it, which also controls the optimizer, the data and the loop."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+from kvstore.local_steps.auto_length import AutoLength
+from kvstore.local_steps.balance import Balancer
+from kvstore.local_steps.diloco import LocalSteps
+from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
+from kvstore.local_steps.schedule import Schedule
+from kvstore.shared_types import Key
+
+
+class BoundLocalSteps(LocalSteps):
+    """Attributes:
+        ledger: that of the shared data, if there is one.
+        intervals: no straggler skips a multiple of one of these.
+    """  # fmt: skip
+
+    _scales_by_default = True
+
+    def __init__(self, *args: Any, balance: bool | None, **settings: Any) -> None:
+        super().__init__(*args, balance=bool(balance), **settings)
+        self.ledger: LedgerPiggyback | None = None
+        self.intervals: set[int] = set()
+        self._balances_by_default = balance is None and self._schedule.length_adapts and self.kvstore.num_workers > 1
+        self._job_runs_loop = False
+        self._set_up_balance()
+
+    @property
+    def schedule(self) -> Schedule:
+        return self._schedule
+
+    def share_samples(self, size: int, seed: int, job_runs_loop: bool) -> None:
+        """Divide the data. All ranks call it, before their first step.
+
+        `job_runs_loop`: the job ends the script's loop, which has no collectives with other workers. So it does not
+        matter to that loop how many steps it takes.
+        """
+        ledger = LedgerPiggyback(self.kvstore, size, seed, self._schedule)
+        if job_runs_loop and self._schedule.length_adapts:
+            balances = self._balances_by_default or self._schedule.balancer is not None
+            self.kvstore.group.check_settings("LocalSteps with shared data", {"balance": balances})
+        self.attach(ledger)
+        self.ledger, self._job_runs_loop = ledger, job_runs_loop
+        self._set_up_balance()
+
+    def restart(self, arrays: Mapping[Any, Any], steps: int = 0) -> Mapping[Any, Any]:
+        start = super().restart(arrays, steps)
+        if self.ledger is not None:
+            self.ledger.schedule = self._schedule
+        self._set_up_balance()
+        return start
+
+    def after_restore(self) -> None:
+        """The store has loaded the servers' part of a binding's checkpoint. All ranks call it."""
+        self._follow_loaded_optimizer()
+
+    def catch_up(self, arrays: Mapping[Any, Any]) -> None:
+        """Continue from the job's weights and step count, if this worker is behind."""
+        self._catch_up_if_behind(arrays)
+
+    def before_round(self, frozen: Container[Key]) -> None:
+        self.frozen = frozen
+        if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
+            self._advisor.last_step = self.ledger.reader.ledger.plan.end
+
+    def _set_up_balance(self) -> None:
+        kv, schedule = self.kvstore, self._schedule
+        if schedule.balancer is None and self._balances_by_default and self._job_runs_loop:
+            # Without a key of its own, so that checkpoints load with and without it.
+            balancer = Balancer(kv.rank, kv.num_workers, schedule.time, key=None)
+            schedule.balance_by(balancer)
+            self._fragments.attach_balancer(balancer)
+        if schedule.balancer is None:
+            return
+        if self._job_runs_loop and isinstance(schedule.auto, AutoLength) and self.steps == 0 and not kv.replaces:
+            schedule.auto.shorten_first_round(kv)
+        # A worker on standby pushes a whole round early, which would start the deadline for the others.
+        may_idle = self._job_runs_loop and self.round_deadline is None
+        schedule.balancer.allows_standby = may_idle and (schedule.length_adapts or self._settings.auto_scale)
+        schedule.balancer.intervals = self.intervals

@@ -1,0 +1,18 @@
+"""The part of a chunk that the merges treat as a matrix."""
+
+from __future__ import annotations
+
+from kvstore.compression.codecs.balanced import columns_of
+from kvstore.optimizer.spec import Array
+
+
+def whole_rows(chunk: Array, shape: tuple[int, ...], offset: int) -> Array | None:
+    """Return a view of the rows that lie wholly within a chunk, or None unless they are a matrix."""
+    if sum(size > 1 for size in shape) < 2:
+        return None
+    columns = columns_of(shape)
+    chunk = chunk[-offset % columns :]
+    rows = chunk.size // columns
+    if rows < 2 or columns < 2:
+        return None
+    return chunk[: rows * columns].reshape(rows, columns)

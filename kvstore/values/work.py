@@ -1,0 +1,25 @@
+"""What the outer optimizer learns about the pushes of a round. The scheduler imports this, so it does without NumPy."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from kvstore.shared_types import Count, Entry
+
+
+class Work(Entry, frozen=True):
+    """A pseudo-gradient holds so many `steps`, of a round of this `length`. `is_scaled`: by `auto_scale`."""
+
+    steps: Count
+    length: Count
+    is_scaled: bool
+
+
+class ChunkPushes(NamedTuple):
+    """The pushes of so many `workers` to the elements `span` of a key. Only pseudo-gradients have `norms`, which are
+    those before compression. They have `work` only under `balance` or `auto_scale`."""
+
+    span: slice
+    workers: int
+    norms: list[float]
+    work: list[Work]
