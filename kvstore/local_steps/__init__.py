@@ -1,8 +1,9 @@
-"""Local steps (DiLoCo) for arrays of any library. Servers import only `outer`, `scaled` and `spectral`.
+"""Local steps (DiLoCo) for arrays of any library. Servers import only `outer`, its merges and `scaling`.
 
 | file | job |
 |---|---|
 | `diloco` | the public class: what happens in a step, and in `finish` |
+| `run`, `for_bindings` | its base class, with the stages of a step; its subclass, with the defaults of bindings |
 | `settings`, `ownership`, `arrays` | validate its arguments, configure the store, read and write the user's arrays |
 | `partition` | the fragments of the model |
 | `fragment`, `round` | the life cycle of a round |
@@ -14,5 +15,7 @@
 | `periodic` | the step that a periodic checkpoint holds |
 | `external_updates` | warnings about weights that were loaded, not trained |
 | `balance`, `sampling` | two piggybacks: the workers' speeds, and the ledger of `ElasticSampler` |
-| `outer`, `scaled`, `spectral` | the outer optimizer, and its merges |
+| `speeds` | each worker's steps per round under `balance`, and the length that stragglers need |
+| `scaling`, `auto_scale` | the rule that scales a job to its machines, and the piggyback that counts them |
+| `outer`, `scaled`, `spectral`, `matrices` | the outer optimizer, and its merges |
 """

@@ -26,28 +26,18 @@ with the global weights and the step count, while the others continue (`catch_up
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Container, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Container, Mapping
 from datetime import timedelta
-from enum import Enum, auto
 from typing import Any
 
-from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.compression.policy import AUTO
-from kvstore.errors import ConfigError, KVStoreError, is_aborted
-from kvstore.local_steps.advice import Advisor
-from kvstore.local_steps.arrays import device_weights, flatten, validate, write
-from kvstore.local_steps.auto_scale import AutoScale
-from kvstore.local_steps.catch_up import CatchUp
-from kvstore.local_steps.fragment import Fragment
+from kvstore.errors import ConfigError
+from kvstore.local_steps.arrays import flatten, validate, write
 from kvstore.local_steps.outer import Merge, is_auto_scaled, outer_optimizer, with_auto_scale
-from kvstore.local_steps.ownership import check_owner, is_owner, keep_auto_scale, outer_obstacle, take_over
-from kvstore.local_steps.partition import Partition
-from kvstore.local_steps.periodic import PeriodicSteps
+from kvstore.local_steps.ownership import check_owner
+from kvstore.local_steps.run import Phase, Run
 from kvstore.local_steps.scaling import Scaling
-from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
     Delay,
@@ -61,30 +51,17 @@ from kvstore.local_steps.settings import (
     deadline_seconds,
     sync_interval,
 )
-from kvstore.local_steps.step_count import record_round, steps_after
+from kvstore.local_steps.step_count import record_round
 from kvstore.optimizer.rules import Decay
 from kvstore.optimizer.schedules import Rate
 from kvstore.piggyback import Piggyback
-from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Count, Key
 from kvstore.store import KVStore
 from kvstore.validation import convert_value, wrong_parameter
 from kvstore.values.progress import SCHEDULE
 
-log = logging.getLogger("kvstore")
 
-
-class _Phase(Enum):
-    """Says what the arrays are that the user passes next. `load_state_dict` leaves TRAINING until the next step."""
-
-    TRAINING = auto()
-    RESUMING = auto()
-    """The store has loaded the same checkpoint. The arrays are this worker's part of it, not an external update."""
-    RESUMING_WITHOUT_STORE = auto()
-    """The servers have other global weights. The arrays replace them, as an external update."""
-
-
-class LocalSteps:
+class LocalSteps(Run):
     """Local SGD with an outer optimizer (DiLoCo), for arrays of any library. It communicates every `sync_every` steps::
 
         local = kvstore.LocalSteps(kv, weights, sync_every=100)
@@ -169,7 +146,7 @@ class LocalSteps:
         outer = outer_optimizer(learning_rate, momentum, every, compression_params, outer_merge)
         scales_by_default = self._scales_by_default and every == "auto" and auto_scale is None
         outer = with_auto_scale(outer, auto_scale, scales_by_default)
-        self._settings = Settings(
+        settings = Settings(
             timing=check_timing(every, delay, fragments, balance, len(named)),
             outer=outer,
             compression_params=compression_params,
@@ -178,8 +155,9 @@ class LocalSteps:
             cpu_offload=convert_value(cpu_offload, bool, "cpu_offload", "LocalSteps"),
             auto_scale=scales_by_default or is_auto_scaled(outer),
         )
-        check_equal_on_all_ranks(kv, self._settings, list(named))
+        check_equal_on_all_ranks(kv, settings, list(named))
 
+        super().__init__(settings, time.monotonic)
         self.kvstore = kv
         self.catch_ups = 0
         """How often this worker has caught up, after it joined a running job or was late."""
@@ -195,47 +173,6 @@ class LocalSteps:
         """The arrays with rank 0's values: `arrays` itself, or new ones where they are immutable."""
         if every == "auto" or self._settings.auto_scale:
             kv.checkpoints.after_load(self._after_store_load)
-
-    def _begin(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """Set up a run, and return the weights that it starts from."""
-        kv, settings, named = self.kvstore, self._settings, flatten(arrays)
-        self._token = take_over(kv, settings.outer, settings.compression_params)
-        self._schedule = schedule = Schedule(settings.timing, kv.rank, kv.num_workers, time.monotonic())
-        self._advisor = Advisor(schedule)
-        if not (schedule.length_adapts and kv.checkpoints.resuming):
-            kv.checkpoints.user_state.pop(SCHEDULE, None)  # an earlier run's steps and costs do not hold for this one
-        device = None
-        with self._blocking():
-            if not settings.cpu_offload:
-                device = device_weights(kv, named, settings.compression_params, schedule.max_delay > 0)
-            self._fragments = Partition(kv, named, schedule, settings.outlier_factor, device)
-            if schedule.balancer is not None:
-                self._fragments.attach_balancer(schedule.balancer)
-            if schedule.auto is not None:
-                self._fragments.attach(schedule.auto, is_resumed=False)
-            if settings.auto_scale and kv.num_workers > 1:
-                schedule.auto_scale = AutoScale(kv.rank, kv.num_workers, len(kv.workers), schedule.time)
-                self._fragments.attach(schedule.auto_scale, is_resumed=False)
-                schedule.auto_scale.outer_obstacle = outer_obstacle(kv, settings.outer)
-        self._phase = _Phase.TRAINING
-        self._synced = True
-        """Whether all workers have the same weights, once they have applied the result of the last round."""
-        self._entered_at_finish = False
-        """Whether this worker has just caught up with others that have called `finish`."""
-        self._catch_up = CatchUp(kv, self._fragments, settings.round_deadline)
-        job_step = kv.participation.job_step
-        if self._catch_up.is_behind and job_step is not None:
-            self.steps = job_step
-        elif kv.joined_at:
-            self.steps = steps_after(kv, kv.joined_at, schedule.length)
-        self._periodic = PeriodicSteps(kv, self._fragments, schedule)
-        self._follow_fragments()
-        has_fragments = schedule.fragments > 1 or settings.timing.may_split  # the resumed job may have had them
-        if kv.checkpoints.resuming and self.steps and has_fragments:
-            self._synced = False  # also on a worker that has no unsent progress, since others may
-            for fragment in self._fragments:
-                fragment.local_steps = self.steps - fragment.last_start(self.steps)
-        return write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
     def step(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Call it after each step of the inner optimizer. Every `sync_every` calls, it synchronizes the workers.
@@ -269,7 +206,7 @@ class LocalSteps:
 
         # Most steps only count. They do not read the arrays, which would take time for each of them.
         weights: dict[Key, Any] = {}
-        if starting or ending or self.steps == 0 or self._phase is _Phase.RESUMING_WITHOUT_STORE:
+        if starting or ending or self.steps == 0 or self._phase is Phase.RESUMING_WITHOUT_STORE:
             weights = self._validate(arrays)
         self._count_step(weights)
         self._tell(self._advisor.scaling())
@@ -294,31 +231,6 @@ class LocalSteps:
             finally:
                 self._follow_fragments()
 
-    def _prepare_checkpoint(self, starting: list[Fragment]) -> None:
-        if starting:
-            with self._waiting():
-                self._periodic.complete()
-        if self._fragments.first in starting:
-            self._periodic.announce(self.steps)
-
-    def _announce(self, starting: list[Fragment]) -> None:
-        if starting:  # with `balance`, this step may have passed the count at which their rounds begin
-            self._catch_up.announce(starting, max(fragment.last_start(self.steps) for fragment in starting))
-
-    def _after_rounds(
-        self, starting: list[Fragment], ending: list[Fragment], arrays: Mapping[Any, Any]
-    ) -> Mapping[Any, Any]:
-        if self._catch_up.is_behind:
-            return self._catch_up_if_behind(arrays)
-        if self._fragments.first in starting and self._periodic.checkpoints.enabled:
-            self._periodic.copy(self.steps, self._validate(arrays))
-        self._periodic.after_step()
-        if self._fragments.first in ending:
-            self._tell(self._advisor.after_round(len(self.kvstore.workers)))
-            if standby := self._advisor.standby(self.kvstore.rank):
-                log.warning("%s", standby)
-        return arrays
-
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Synchronize all workers with a final, shorter round. Every rank must call it after the same step.
 
@@ -336,7 +248,7 @@ class LocalSteps:
 
     def _finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         weights = self._validate(arrays)
-        if self._phase is _Phase.RESUMING_WITHOUT_STORE:
+        if self._phase is Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
         last_step = self._schedule.common_step()
         arrays = self._catch_up_if_behind(arrays)
@@ -356,7 +268,7 @@ class LocalSteps:
 
             weights = self._validate(arrays)
             self._periodic.complete()
-            self._phase = _Phase.TRAINING
+            self._phase = Phase.TRAINING
             self._synced = True
             fragments = [fragment for fragment in self._fragments if fragment.global_weights]
             self._catch_up.announce(fragments, self.steps, final=True)
@@ -463,11 +375,11 @@ class LocalSteps:
         """
         global_weights = self._fragments.global_weights()
         weights = validate(arrays, global_weights, subset=True)
-        if self._phase is _Phase.RESUMING:
+        if self._phase is Phase.RESUMING:
             return
         self._fragments.add_external_updates(weights)
         if len(weights) == len(global_weights):
-            self._phase = _Phase.TRAINING
+            self._phase = Phase.TRAINING
 
     def rebind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Train a different set of arrays from now on. Every rank must call it with the same names, at the same step.
@@ -505,33 +417,16 @@ class LocalSteps:
             store_matches = self.kvstore.round > 0 or self.steps < self.sync_every
 
         if store_matches:
-            self._phase = _Phase.RESUMING
+            self._phase = Phase.RESUMING
             self._synced = bool(state.get("synced"))
         else:
-            self._phase = _Phase.RESUMING_WITHOUT_STORE
+            self._phase = Phase.RESUMING_WITHOUT_STORE
             self._synced = False
         self._fragments.load_state(state, store_matches)
         self._follow_fragments()
 
-    def _after_store_load(self, checkpoint: Checkpoint) -> None:
-        """Continue with the checkpoint's length and scaling. Unlike `load_state_dict`, `load` is a collective."""
-        if not is_owner(self.kvstore, self._token):
-            return
-        self._follow_loaded_optimizer()
-        if self._schedule.auto is not None and self._schedule.length_adapts:
-            self._fragments.join()
-            if SCHEDULE not in checkpoint.extra[USER_STATE]:  # a load keeps the entries that the checkpoint lacks
-                self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)
-            self._schedule.auto.define(self.kvstore)
-            self._schedule.auto.after_round()
-
-    def _follow_loaded_optimizer(self) -> None:
-        if self._schedule.auto_scale is not None:
-            keep_auto_scale(self.kvstore, self._settings.outer)
-            self._schedule.auto_scale.outer_obstacle = outer_obstacle(self.kvstore, self._settings.outer)
-
     def _count_step(self, weights: Mapping[Key, Any]) -> None:
-        if self._phase is _Phase.RESUMING_WITHOUT_STORE:
+        if self._phase is Phase.RESUMING_WITHOUT_STORE:
             self.set_weights(weights)
         for fragment in self._fragments:
             if self.steps == 0:
@@ -540,114 +435,4 @@ class LocalSteps:
                 fragment.local_steps += 1
         self._schedule.count_step()
         self._entered_at_finish = False
-        self._phase = _Phase.TRAINING
-
-    def _follow_fragments(self) -> None:
-        """Prepare the fragments that the schedule has chosen for the next step."""
-        if self._schedule.update_fragments():
-            count = self._schedule.fragments
-            log.info("from step %d on, delay='auto' synchronizes %d fragments in turn", self.steps + 1, count)
-            self._fragments.regroup(count)
-
-    def _tell(self, advice: str | None) -> None:
-        """One worker speaks for the job."""
-        if advice and self.kvstore.num_workers > 1 and self.kvstore.rank == self.kvstore.workers[0]:
-            log.warning("%s", advice)
-
-    @contextmanager
-    def _blocking(self) -> Iterator[None]:
-        self._schedule.time.block(time.monotonic())
-        try:
-            yield
-        finally:
-            self._schedule.time.unblock(time.monotonic())
-
-    @contextmanager
-    def _waiting(self) -> Iterator[None]:
-        began = time.monotonic()
-        try:
-            yield
-        finally:
-            self._schedule.time.note_wait(time.monotonic() - began)
-
-    @contextmanager
-    def _synchronizing(self) -> Iterator[None]:
-        """Let Ctrl-C interrupt only waits, since all ranks must begin the same rounds. Those may borrow the weights."""
-        with held():
-            try:
-                yield
-            finally:
-                for fragment in self._fragments:
-                    if fragment.pending is not None:
-                        fragment.pending.copy_borrowed()
-
-    def _end_rounds(
-        self, fragments: list[Fragment], arrays: Mapping[Any, Any], weights: Mapping[Key, Any]
-    ) -> Mapping[Any, Any]:
-        """Wait for the pending rounds of `fragments`, then apply their results: all of them, or none after an error."""
-        if not fragments:
-            return arrays
-        try:
-            with self._waiting():
-                for fragment in fragments:
-                    fragment.wait()
-        except KVStoreError as error:
-            if is_aborted(error):
-                self._synced = False
-            raise
-        reasons = [fragment.left_out for fragment in fragments if fragment.left_out]
-        if reasons:
-            arrays = self._recover(arrays, reasons[0])
-        else:
-            # A generator, so that only one new array exists at a time.
-            results = (pair for fragment in fragments for pair in fragment.result(weights))
-            arrays = write(arrays, results)
-        for fragment in fragments:
-            if fragment.pending is not None:
-                self._schedule.note_round(fragment.pending.stopwatch.flight())
-            fragment.end_round()
-        self._catch_up.after_round(fragments)
-        return arrays
-
-    def _recover(self, arrays: Mapping[Any, Any], reason: str) -> Mapping[Any, Any]:
-        """Continue from the global weights in all fragments: one that kept its NaN would spread it to the others."""
-        for fragment in self._fragments:
-            if fragment.pending is not None and fragment.pending.handle is not None:
-                fragment.wait()
-        arrays = write(arrays, self._fragments.reset())
-        self.times_left_out += 1
-        self._periodic.checkpoints.discard(own_only=True)  # the copy of its optimizer may be corrupt too
-        text = "worker %d was left out of a round at step %d, and continues from the global weights: %s. %s"
-        log.warning(text, self.kvstore.rank, self.steps, reason, self.recovery)
-        return arrays
-
-    @property
-    def _is_behind(self) -> bool:
-        """Whether this worker has joined a running job or was late, and has yet to catch up."""
-        return self._catch_up.is_behind
-
-    def _catch_up_if_behind(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
-        """Continue from the job's weights and step count if this worker is behind. `step` and `finish` call it."""
-        if not self._catch_up.is_behind:
-            return arrays
-        return self._enter_rounds(arrays) or arrays
-
-    def _enter_rounds(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any] | None:
-        """Catch up, and return the global weights; None if a joiner's first step is still valid."""
-        self._validate(arrays)
-        self._periodic.checkpoints.discard()
-        with held(), self._blocking(), self._waiting():
-            entry = self._catch_up.enter(self.steps, self._schedule.length_adapts)
-            self.catch_ups += 1
-            self.steps, self._entered_at_finish = entry.steps, entry.is_final
-            self._phase = _Phase.TRAINING
-            self._follow_fragments()
-            self._synced = entry.is_final or (self._schedule.is_at_round and self._schedule.rounds_synchronize_all)
-            if self._schedule.balancer is not None:
-                self._schedule.balancer.after_catch_up()
-            if entry.keeps_step:
-                return None
-            return write(arrays, self._fragments.reset())
-
-    def _validate(self, arrays: Mapping[Any, Any]) -> dict[Key, Any]:
-        return validate(arrays, self._fragments.global_weights())
+        self._phase = Phase.TRAINING

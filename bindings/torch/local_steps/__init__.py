@@ -11,10 +11,12 @@ its shard.
 | `layout` | decides which processes form replicas, and which are workers |
 | `wrappers` | the DDP wrappers and FSDP2 sharding of a model; checks that they can form replicas |
 | `exclusion` | finds the tensors that DDP leaves to each rank |
-| `optimizers` | the inner optimizers |
+| `shard_settings` | restricts the settings where each shard has its own job |
+| `optimizers`, `inner_scaling` | the inner optimizers; applies `auto_scale` within their steps |
 | `replica` | collectives within a replica |
 | `steps` | the part of `step` and `finish` that every process runs |
 | `worker` | the rounds, in a process that is a worker |
+| `status`, `progress` | what a worker tells its replica, and what it saves |
 | `link` | gives all processes of a replica the outcome of each call of their worker |
 | `requests` | lets the leader have a function run in all processes of its replica, during a call |
 | `gathered` | shows the leader's worker whole tensors of a sharded model |

@@ -31,12 +31,13 @@ from kvstore.bindings.torch.local_steps.data.shared_loader import (
 from kvstore.bindings.torch.local_steps.data.start import compare_data, start_sharing
 from kvstore.bindings.torch.local_steps.data.stream import Stream
 from kvstore.bindings.torch.local_steps.exclusion import check_late_wrapper, check_left_alone, parameters_of
-from kvstore.bindings.torch.local_steps.layout import USE_LAUNCH, Layout, has_job
+from kvstore.bindings.torch.local_steps.layout import Layout, has_job
 from kvstore.bindings.torch.local_steps.link import WorkerLink
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.round_check import RoundCheck
 from kvstore.bindings.torch.local_steps.schedules import Schedules
+from kvstore.bindings.torch.local_steps.shard_settings import settings_for_shards
 from kvstore.bindings.torch.local_steps.steps import ReplicaSteps
 from kvstore.bindings.torch.local_steps.store_view import StoreView
 from kvstore.bindings.torch.local_steps.worker import Worker
@@ -49,9 +50,8 @@ from kvstore.errors import ConfigError, ParameterError
 from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
-from kvstore.local_steps.overlap import longest_delay
 from kvstore.local_steps.scaling import Scaling
-from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval, check_delay, sync_interval
+from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval
 from kvstore.store import KVStore
 from kvstore.validation import convert_value
 from torch import Tensor, nn
@@ -171,16 +171,7 @@ class LocalSteps:
         check_left_alone(self._parameters, ddps)
         layout.replica.check_settings("LocalSteps", settings | {"sync_frozen": sync_frozen})
         if layout.job_per_shard:
-            reason = f"for a sharded model under torchrun alone, whose shards must take the same steps; or {USE_LAUNCH}"
-            if balance:
-                raise refused("balance", balance, f"False {reason}")
-            if round_deadline is not None:
-                raise refused("round_deadline", round_deadline, f"None {reason}")
-            # Each shard's job would measure its own rounds, but all shards have to apply them in the same step.
-            interval = sync_interval(sync_every, every)
-            if interval == "auto":
-                raise refused("sync_every", interval, f"a number of steps {reason}")
-            settings["delay"] = longest_delay(check_delay(delay, interval), interval)
+            settings = settings_for_shards(settings)
         self.replica, self.num_replicas, self.replica_size = layout.index, layout.count, layout.replica.size
         _, group_size = rank_and_size() or (0, 1)
         self.group_spans_replicas = group_size > self.replica_size

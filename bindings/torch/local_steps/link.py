@@ -17,7 +17,8 @@ from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.local_steps.process_edits import ProcessEdits
 from kvstore.bindings.torch.local_steps.recovery import RECOVER_SHARDS, recover
 from kvstore.bindings.torch.local_steps.requests import Requests
-from kvstore.bindings.torch.local_steps.worker import Worker, WorkerStatus
+from kvstore.bindings.torch.local_steps.status import WorkerStatus
+from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.errors import ClosedError
 from kvstore.local_steps.scaling import Scaling

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import msgspec
 import numpy as np
 
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
@@ -26,55 +25,32 @@ from kvstore.bindings.torch.local_steps.final_state import FinalState
 from kvstore.bindings.torch.local_steps.gathered import GatheredParameters
 from kvstore.bindings.torch.local_steps.handover import Handover
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
+from kvstore.bindings.torch.local_steps.progress import progress_at_last_round, progress_of, state_dict_in, with_tensors
 from kvstore.bindings.torch.local_steps.recovery import RECOVERY, recover
 from kvstore.bindings.torch.local_steps.round_facts import Fact, RoundFacts
 from kvstore.bindings.torch.local_steps.schedule_reports import ScheduleReports
+from kvstore.bindings.torch.local_steps.status import WorkerStatus, count_bytes
 from kvstore.bindings.torch.model.parameters import Change, Parameters, as_stored, is_sharded
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.errors import ConfigError, MismatchError
 from kvstore.group.description import Subject
 from kvstore.local_steps.for_bindings import BoundLocalSteps
 from kvstore.local_steps.last_step import LastStep
-from kvstore.local_steps.periodic import with_unsent_progress
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.schedule import Schedule
-from kvstore.local_steps.step_count import steps_after
-from kvstore.piggyback import is_piggyback_key
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.arrays import Template, host_view, like
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import MIN_WORKERS
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
 
-_BYTE_COUNTERS = ("raw_bytes", "sent_bytes", "pulled_bytes")
 _SETTLED = "settled"
 """In the notes of the `FrozenState`: the parameters that the workers have equalized after an edit."""
 _TRAINED_KEYS: WeakKeyDictionary[KVStore, set[str]] = WeakKeyDictionary()
 """The names of all parameters that have ever been trained on each store, which cannot delete a key."""
-
-
-class WorkerStatus(msgspec.Struct, frozen=True):
-    """The state of a worker that every process of its replica knows after each call."""
-
-    steps: int = 0
-    syncs_next: bool = False
-    last_round: int = 0
-    """The step count at which the current round began. The next one begins `sync_every` steps later."""
-    sync_every: int = 1
-    rounds: int = 0
-    step_jumps: int = 0
-    """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
-    byte_counts: dict[str, int] = {}
-    times_left_out: int = 0
-    workers: tuple[int, ...] = ()
-    should_stop: bool = False
-    stands_by: bool = False
-    scaling: Scaling | None = None
-    """None without `auto_scale`."""
 
 
 class Worker:
@@ -189,7 +165,7 @@ class Worker:
         if self._byte_counts is None or self.schedule.is_at_round:
             self._rounds, self._workers = self.kvstore.round, self.kvstore.workers
         if self._byte_counts is None:
-            self._byte_counts = self._count_bytes()
+            self._byte_counts = count_bytes(self.kvstore)
         return WorkerStatus(
             steps=self.steps,
             syncs_next=self.syncs_next,
@@ -379,10 +355,7 @@ class Worker:
     def state_dict(self) -> dict[str, Any]:
         for hook in self._state_dict_pre_hooks:
             hook()
-        state = self._local.state_dict()
-        for part in ("sent", "loaded"):
-            state[part] = {key: like(_host_template(array), array) for key, array in state[part].items()}
-        return state
+        return with_tensors(self._local.state_dict())
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._last_step.reset()
@@ -399,9 +372,7 @@ class Worker:
 
     def _trained_progress(self) -> dict[str, Any]:
         """For the store's `save`, in which the frozen parameters have an entry of their own."""
-        state = self.state_dict()
-        arrays = {part: list(state.pop(part).items()) for part in ("sent", "loaded")}  # names may look like numbers
-        return {"counts": state, "arrays": arrays, "weights": NamedTensors(self._tensors).state_dict()}
+        return progress_of(self.state_dict(), NamedTensors(self._tensors))
 
     def checkpoint_id(self, progress: Mapping[str, Any]) -> str:
         """Return a text that is equal on all workers at this `progress`, and differs at other steps."""
@@ -473,15 +444,8 @@ class Worker:
             self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this step gets the repaired state
         self._checkpoint_check.after_round()
 
-    def _count_bytes(self) -> dict[str, int]:
-        """`LocalSteps.stats` reports the traffic of the model, so the small tables are left out."""
-        stats = self.kvstore.stats()
-        tables = [counts for key, counts in stats["keys"].items() if is_piggyback_key(key)]
-        return {name: stats["total"][name] - sum(table.get(name, 0) for table in tables) for name in _BYTE_COUNTERS}
-
     def _restore_progress(self, progress: Mapping[str, Any]) -> None:
-        arrays = {part: dict(pairs) for part, pairs in progress["arrays"].items()}
-        self.load_state_dict(progress["counts"] | arrays)
+        self.load_state_dict(state_dict_in(progress))
         NamedTensors(self._tensors).load_state_dict(progress["weights"])
 
     def _after_load(self) -> None:
@@ -495,12 +459,7 @@ class Worker:
             return
         progress = self.registered_state.saved_state(PROGRESS, checkpoint)
         if progress is None:
-            pulled = zip(self.trained_names, self.kvstore.pull(self.trained_names), strict=True)
-            weights = with_unsent_progress({name: host_view(one, name) for name, one in pulled}, checkpoint.registered)
-            tensors = [(name, like(_host_template(array), array)) for name, array in weights.items()]
-            counts = {"steps": steps_after(self.kvstore, self.kvstore.round, self._local.sync_every)}
-            progress = {"counts": counts, "arrays": {"sent": []}, "weights": {"tensors": tensors}}
-            progress["stale"] = not checkpoint.registered  # this worker has no file
+            progress = progress_at_last_round(self.kvstore, checkpoint, self.trained_names, self._local.sync_every)
         self.restore(progress)
         self.has_loaded_state = True
 
@@ -516,8 +475,3 @@ def _frozen_state(parameters: Parameters) -> FrozenState:
 
 def _is_split(tensor: Tensor) -> bool:
     return is_sharded(tensor) and tensor.device_mesh.size() > 1
-
-
-def _host_template(array: NDArray) -> Template:
-    """Describe a CPU tensor of this array's shape and type. By default `torch.load` refuses NumPy arrays."""
-    return Template(array.shape, array.dtype, "torch", "cpu")
