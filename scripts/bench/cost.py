@@ -9,7 +9,7 @@ the peak resident size in models, including the interpreter and the model itself
 also contain a trivial backward pass or an SGD step, which the row "PyTorch alone" shows by itself.
 
 With `--against`, another checkout runs the same jobs. The two jobs take turns, round by round. With
-`--against-mean`, the other job is this checkout's `LocalSteps` with the plain mean in place of the spectral merge.
+`--against-mean`, the other job is this checkout's `LocalSteps` with the plain mean in place of the scaled merge.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def shapes(millions: float) -> list[tuple[int, ...]]:
 
 
 def outer_settings(merge: str) -> dict[str, Any]:
-    """Return the settings of `LocalSteps` as they are once its momentum has warmed up, with a round in every step."""
+    """Return the settings of `LocalSteps` with outer momentum, as under `auto_scale`, and a round in every step."""
     import kvstore
 
     has_merges = "outer_merge" in inspect.signature(kvstore.LocalSteps).parameters  # an older checkout has none
@@ -223,9 +223,9 @@ def main(
     against: Path | None,
     against_mean: bool,
 ) -> None:
-    per_byte, checkouts = copy_seconds_per_byte(), [(ROOT, "spectral")]
+    per_byte, checkouts = copy_seconds_per_byte(), [(ROOT, "scaled")]
     if against or against_mean:
-        checkouts.append((against or ROOT, "mean" if against_mean else "spectral"))
+        checkouts.append((against or ROOT, "mean" if against_mean else "scaled"))
     columns = ["API", "millions", "seconds", "CPU, copies", "worker, models", "server, models"]
     table = Table(*columns, *(["other: CPU", "worker", "server", "CPU ratio"] if checkouts[1:] else []))
     for way in only or ARRAYS + TORCH:

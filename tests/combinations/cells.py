@@ -14,6 +14,7 @@ SSH_ELASTIC = "-H + --max-workers"
 UNEVEN, BALANCE_GROUP, DEADLINE_GROUP = "balance, round_deadline", "balance, one group", "round_deadline, one group"
 OVERLAP, OVERLAP_JOINS = "delay, fragments", "delay, fragments + joins, --checkpoint-dir"
 AUTO, AUTO_JOINS = 'sync_every="auto"', 'sync_every="auto" + joins, --checkpoint-dir'
+SCALED, STANDBY = "auto_scale", "a machine on standby"
 AUTO_BALANCE_GROUP = 'sync_every="auto" + balance, one group'
 AUTO_FSDP_GROUP = 'sync_every="auto" + FSDP2, one group'
 FSDP, FSDP_GROUP = "FSDP2", "FSDP2, one group"
@@ -30,6 +31,7 @@ DELAYED = {"delay": "auto", "fragments": 2}
 BALANCED = {"settings": {"balance": True}}
 AUTOMATIC = {"sync_every": "auto"}
 AUTO_BALANCED = {"settings": AUTOMATIC | {"balance": True}, "steps": 48}
+STANDING_BY = {"settings": AUTOMATIC, "steps": 48, "standby": True, "adam": True}
 LATE = {"settings": {"round_deadline": 0.2}, "late": True}
 TOPK = {"type": "topk", "ratio": 0.1}
 FIXED_MACHINES = "need a fixed set of machines"
@@ -74,6 +76,9 @@ JOBS = {
             *runs(LOCAL, [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
             *runs(LOCAL, [], "the data of rank 1 differs", other_data=True),
             *runs(LOCAL, [STREAM], stream=True),
+            *runs(["own loop", "accelerate"], [SCALED, STANDBY], **STANDING_BY),
+            *runs(["own loop"], [STANDBY], stream=True, **STANDING_BY),
+            *runs(["Trainer", "Lightning"], [SCALED, STANDBY], save_steps=29, **STANDING_BY),
             *runs(LOCAL, [UNEVEN], **BALANCED),
             *runs(LOCAL, [UNEVEN], **LATE),
             *runs(["Trainer"], [STOP, BEST], early_stopping=True, best=True, end=12),
@@ -121,6 +126,7 @@ JOBS = {
             *runs(["compressed Lightning"], [FSDP], NO_SHARDING, fsdp=True),
             *runs(["Lightning"], [FSDP, FSDP_JOINS], NO_SHARDING, fsdp=True),
             *runs(LOCAL, [OWN_KEYS], "cannot exchange keys of their own", own_keys=True),
+            *runs(["own loop"], [SCALED, STANDBY], fsdp=True, **STANDING_BY),
         ],
         sizes=(2, 2),
     ),

@@ -137,6 +137,12 @@ def assert_trained(run, reports):
         assert first["weights"] == first["evaluated"][str(options.get("best_step", 8))], "not the best model"
     if options.get("resumes"):
         assert all(report["batches"][0]["step"] > 0 for report in reports), "the job has started over"
+    if options.get("adam"):  # its first step is as long as the learning rate
+        assert [report["first_update"] for report in reports] == pytest.approx([RATE * 2**0.25] * len(reports))
+    if options.get("standby"):
+        assert len(first["batches"]) <= 6, "the first machine has kept training"
+    if "save_steps" in options:
+        assert any(str(options["save_steps"]) in name for name in first["saved"]), first["saved"]
 
     is_uneven = options.get("late") or options.get("settings", {}).get("balance")
     for report in reports:

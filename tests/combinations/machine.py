@@ -88,7 +88,7 @@ class Run:
         return DataLoader(self.data, BATCH, **options)
 
     def optimizer_and_scheduler(self, stride=1):
-        optimizer = torch.optim.SGD(self.net.parameters(), RATE)
+        optimizer = (torch.optim.AdamW if self.options.get("adam") else torch.optim.SGD)(self.net.parameters(), RATE)
         return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / stride / self.steps)
 
     def score(self, step):
@@ -123,6 +123,8 @@ class Run:
 
     def after_update(self, optimizer, *arguments):
         self.report["batches"][-1].setdefault("rate", optimizer.param_groups[0]["lr"])
+        if self.options.get("adam") and "first_update" not in self.report:
+            self.report["first_update"] = max(self.weights()[0])
 
     def miss_two_rounds(self, step):
         if IS_FIRST and step > 3 * SYNC_EVERY:
@@ -248,7 +250,7 @@ def under_trainer(run, callback):
         def on_train_begin(self, *arguments, **others):
             run.use(getattr(callback, "local", None))
 
-    options = {"logging_steps": SYNC_EVERY, "save_steps": 1000}
+    options = {"logging_steps": SYNC_EVERY, "save_steps": run.options.get("save_steps", 1000)}
     if run.options.get("best") or run.options.get("early_stopping"):
         options |= {"eval_strategy": "steps", "eval_steps": run.options.get("eval_steps", SYNC_EVERY)}
         options |= {"metric_for_best_model": "score", "greater_is_better": False}
@@ -256,8 +258,8 @@ def under_trainer(run, callback):
     if run.is_sharded:
         options |= {"fsdp": True, "fsdp_config": {"version": 2}, "parallelism_config": fsdp_in_accelerate(run)}
     arguments = transformers.TrainingArguments(
-        run.home, use_cpu=True, per_device_train_batch_size=BATCH, max_steps=run.steps, optim="sgd",
-        learning_rate=RATE, report_to=[], disable_tqdm=True, **options,
+        run.home, use_cpu=True, per_device_train_batch_size=BATCH, max_steps=run.steps, learning_rate=RATE,
+        optim="adamw_torch" if run.options.get("adam") else "sgd", report_to=[], disable_tqdm=True, **options,
     )  # fmt: skip
     trainer = Trainer(run.net, arguments, train_dataset=run.data, eval_dataset=[])
     callback.attach(trainer)
@@ -330,11 +332,14 @@ def under_lightning(run, callback):
     if run.options.get("early_stopping"):
         callbacks.append(pl.callbacks.EarlyStopping("score", patience=1))
         options = {"val_check_interval": SYNC_EVERY, "num_sanity_val_steps": 0}
+    if "save_steps" in run.options:
+        every = run.options["save_steps"]
+        callbacks.append(pl.callbacks.ModelCheckpoint(run.home, "{step}", every_n_train_steps=every, save_top_k=-1))
     trainer = pl.Trainer(
         accelerator="cpu", devices=PROCESSES, max_steps=run.steps, callbacks=callbacks, logger=False,
         strategy=pl.strategies.ModelParallelStrategy(PROCESSES, 1) if run.is_sharded else "auto",
-        enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False, default_root_dir=run.home,
-        **options,
+        enable_checkpointing="save_steps" in run.options, enable_progress_bar=False, enable_model_summary=False,
+        default_root_dir=run.home, **options,
     )  # fmt: skip
     run.step = lambda: trainer.global_step
     trainer.fit(Module(), run.loader(), [0])
@@ -359,6 +364,13 @@ def half_speed_after_the_first(balancer):
     return balancer.own
 
 
+def fixed_speeds(options):
+    if not options.get("standby"):
+        return mock.patch.object(Balancer, "before_round", half_speed_after_the_first)
+    note_speed = Balancer._note_speed
+    return mock.patch.object(Balancer, "_note_speed", lambda self, *_: note_speed(self, 1, 50 if IS_FIRST else 1))
+
+
 def alternate_lengths(rule, current, costs):
     """The real choice depends on this machine's load, and could leave a short job without a checkpoint."""
     return current._replace(after=3 if current.after == 6 else 6)
@@ -371,10 +383,11 @@ def main():
     for number, options in enumerate(json.loads((FOLDER / "runs.json").read_text())):
         os.write(1, f"run {number}: {options}\n".encode())
         run = Run(number, options)
-        with run.cleanup, mock.patch.object(Balancer, "before_round", half_speed_after_the_first):
+        with run.cleanup, fixed_speeds(options):
             try:
                 run.report["end"] = LOOPS[options["loop"]](run)
                 run.report["weights"] = run.weights()
+                run.report["saved"] = [path.name for path in run.home.glob("*")]
             except kvstore.KVStoreError as error:
                 run.report["error"] = f"{type(error).__name__}: {error}"
         (FOLDER / f"report.{number}.{MACHINE}.{RANK}").write_text(json.dumps(run.report))
