@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 
 sys.meta_path.append(MovedModules())
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 __all__ = [
     "QSVRG", "STORES", "AddressError", "ArrayError", "CheckpointError", "ClosedError", "Config",
     "ConfigError", "Handle", "JoinError", "KVStore", "KVStoreError", "KeyExistsError",

@@ -219,7 +219,7 @@ def server(imports: tuple[str, ...], ready_fd: int | None, **settings: Any) -> i
 )  # fmt: skip
 @click.option(
     "--local-steps-option", multiple=True, metavar="NAME=VALUE",
-    help="A setting of the attached LocalStepsCallback, such as sync_every=50 or balance=true; repeatable.",
+    help="A setting of the attached LocalStepsCallback, such as sync_every=50 or auto_scale=false; repeatable.",
 )  # fmt: skip
 @click.option("--gossip", is_flag=True, help="Run a job without servers, for create('dist_gossip').")
 @click.option(
