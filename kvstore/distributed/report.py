@@ -13,6 +13,7 @@ from kvstore.network.report import Exchanges, KeyGroup, Report
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
+from kvstore.values.participation import Participation
 from kvstore.values.progress import Logged
 
 DEAREST = 0.002
@@ -23,11 +24,16 @@ class Reporter:
     """Makes the reports of one worker, in the worker's thread."""
 
     def __init__(
-        self, keys: Callable[[], Sequence[DistKey]], logged: Logged, state_machine: WorkerStateMachine
+        self,
+        keys: Callable[[], Sequence[DistKey]],
+        logged: Logged,
+        state_machine: WorkerStateMachine,
+        participation: Participation,
     ) -> None:
         self._keys = keys
         self._logged = logged
         self._state_machine = state_machine
+        self._participation = participation
         self._joined = time.monotonic()
         self._next = 0.0
 
@@ -63,6 +69,7 @@ class Reporter:
             groups=_groups(keys) if reports_groups else [], non_finite=self._logged.non_finite,
             left_out=_left_out(keys), exchanges=session.exchanges if session else Exchanges(),
             peak_bandwidth=session.peak_bandwidth if session else 0.0,
+            takes_fewer_steps=self._participation.takes_fewer_steps,
         )  # fmt: skip
 
 

@@ -110,7 +110,7 @@ class DistStore(KVStore):
         )  # fmt: skip
         self._kept: list[Entry] = []
         self._member.step = lambda: self._participation.step
-        self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, state_machine)
+        self._member.report = Reporter(lambda: [*self._keys.values()], self._logged, state_machine, self._participation)
 
     # --- who am I -------------------------------------------------------------------------------------------------
 

@@ -70,6 +70,8 @@ class AutoScale(Piggyback):
 
 def _differ_markedly(one: Scaling, other: Scaling) -> bool:
     fewer, more = sorted((one.machines, other.machines))
+    if fewer == 1 < more:
+        return True
     return more >= MARKED_RATIO * fewer or abs(one.outer_momentum - other.outer_momentum) >= MARKED_MOMENTUM
 
 

@@ -114,6 +114,7 @@ class Run:
             self._periodic.copy(self._schedule.steps, self._validate(arrays))
         self._periodic.after_step()
         if self._fragments.first in ending:
+            self.kvstore.participation.takes_fewer_steps = self._schedule.own_steps < self._schedule.length
             self._tell(self._advisor.after_round(len(self.kvstore.workers)))
             if standby := self._advisor.standby(self.kvstore.rank):
                 log.warning("%s", standby)

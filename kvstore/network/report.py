@@ -42,7 +42,7 @@ class Report(Entry, frozen=True):
     zero. `logged`: by name, the mean of what the user logged since the previous report. Only the lowest live rank
     reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
     local steps in which it was faulty. `peak_bandwidth`: the most bytes per second that it has pushed through a
-    launcher's gateway; 0 for other workers.
+    launcher's gateway; 0 for other workers. `takes_fewer_steps`: it is a straggler under `balance`.
     """
 
     seconds: float = 0.0
@@ -62,6 +62,7 @@ class Report(Entry, frozen=True):
     left_out: LeftOut | None = None
     exchanges: Exchanges = Exchanges()
     peak_bandwidth: float = 0.0
+    takes_fewer_steps: bool = False
 
     @property
     def sent_bytes(self) -> int:

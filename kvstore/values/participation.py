@@ -20,6 +20,8 @@ class Participation:
 
     step: int | None = None
     """The step count that this worker's heartbeats carry; see `kvstore.local_steps.last_step`."""
+    takes_fewer_steps = False
+    """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
 
     @property
     def job_step(self) -> int | None:

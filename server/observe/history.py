@@ -227,9 +227,12 @@ class History:
 
     def remarks(self) -> list[Remark]:
         """Name the workers that hold the others back, or contribute nothing."""
+        # Balanced workers are early on purpose. Their wait must not make the fastest one look like a straggler.
+        balanced = {rank for rank, report in self.reports.items() if report.takes_fewer_steps}
+        shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
         remarks = {
             rank: f"straggler; the others wait {100 * share:.0f} % of their time for it"
-            for rank, share in holding_back(self.spent()).items()
+            for rank, share in holding_back(shares).items()
         }
         newest, patience = max(self.moved.values(), default=self.now), self._patience
         for worker in self.workers:
@@ -242,6 +245,8 @@ class History:
                 remarks[rank] = f"no heartbeat for {worker.age:.0f} s"
             elif report is None:
                 continue
+            elif report.only_zeros and report.takes_fewer_steps:
+                remarks[rank] = "on standby, since its steps would delay the rounds"
             elif report.only_zeros:
                 remarks[rank] = "contributes nothing: its gradients are all zero"
             elif self.together and report.round < self.round and self.now - newest > patience:

@@ -14,6 +14,7 @@ from kvstore.network.messages import Gone
 from kvstore.runtime.member import Member
 from kvstore.shared_types import Key, Role
 from kvstore.values.arrays import describe
+from kvstore.values.participation import Participation
 from kvstore.values.progress import Logged
 
 
@@ -33,7 +34,7 @@ def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> N
     keys, logged = [key("a.weight", 1000), key("a.bias")], Logged()
     for pushed, codec in zip(keys, ("int8", "none"), strict=True):
         push(pushed, 1.0, codec)
-    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member))
+    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member), Participation())
     for loss in (1.0, 2.0):
         logged.add({"loss": loss})
     report = reporter()
@@ -45,7 +46,7 @@ def test_counters_of_all_keys_and_groups_of_the_lowest_rank_that_is_there() -> N
     member.roster.note_gone(Gone(Role.WORKER, 0, True))
     for pushed in keys:
         push(pushed, 0.0)
-    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member))
+    reporter = Reporter(lambda: keys, logged, WorkerStateMachine(Config(), member), Participation())
     report = reporter()
     assert report is not None and report.only_zeros and report.logged == {}
     (group,) = (group for group in report.groups if group.name == "a.weight")

@@ -22,6 +22,13 @@ def test_pace_bytes_and_curves() -> None:
     assert job.remarks() == []
 
 
+def test_the_fastest_worker_is_no_straggler_to_balanced_ones():
+    job = history(slow=True)
+    for rank in (0, 2):
+        job.reports[rank] = structs.replace(job.reports[rank], takes_fewer_steps=True)
+    assert job.remarks() == []
+
+
 def test_the_worker_that_the_others_wait_for_is_named() -> None:
     assert history(slow=True).remarks() == [Remark(1, "straggler; the others wait 50 % of their time for it")]
 

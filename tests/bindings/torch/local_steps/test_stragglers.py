@@ -108,6 +108,7 @@ def test_a_slow_second_machine_adds_to_the_throughput(make_job, clock, caplog, s
     machines = run(make_job, clock, [seconds, 1] if slow_rank == 0 else [1, seconds])
     fast = machines[1 - slow_rank]
     assert fast.lengths[200] == length
+    assert [one.local.kvstore.participation.takes_fewer_steps for one in (fast, machines[slow_rank])] == [False, True]
     assert fast.machines[200] == pytest.approx(1 + own_steps / length)
     assert throughput(machines, 150, 330) == pytest.approx(1 + own_steps / length, rel=0.01)
     assert fast.ended < 600 / 0.95, "including the first rounds, in which no speeds are known"
