@@ -127,6 +127,7 @@ def set_progress_bar_total(trainer: Any, steps: int) -> None:
     for callback in callbacks_of(trainer, sys.modules["transformers"].ProgressCallback):
         if callback.training_bar is not None:
             callback.training_bar.total = steps
+            callback.on_step_end(trainer.args, trainer.state, trainer.control)  # the step count may have jumped too
 
 
 class AttachedTrainer(Patches):

@@ -9,7 +9,7 @@ from kvstore.values.dtypes import NDArray
 
 MARKED_RATIO = 1.3
 MARKED_MOMENTUM = 0.15
-STEADY_ROUNDS = 3
+STEADY_ROUNDS = 2
 """A change of N by that ratio, or of the momentum by that much, is reported once it has lasted so many rounds."""
 
 

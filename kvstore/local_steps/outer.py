@@ -173,11 +173,11 @@ def with_auto_scale(outer: OptimizerSpec, auto_scale: object, is_on_by_default: 
         return AUTO_SCALED_DEFAULT
     if not auto_scale:
         return outer
-    if outer.params.get("merge") != "scaled" or outer.params["momentum"]:
-        allowed = (
-            "False with these settings, since it sets the momentum of the scaled merge. To use it, remove outer_lr, "
-            "outer_momentum and outer_merge, and choose a codec without error feedback"
-        )
+    if outer.params["momentum"]:
+        allowed = "False with an outer momentum, which it sets itself. To use it, remove the outer_* settings"
+        raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
+    if outer.params.get("merge") != "scaled":
+        allowed = "False without the scaled merge, which outer_* settings or a codec with error feedback turn off"
         raise wrong_parameter("LocalSteps", "auto_scale", auto_scale, allowed)
     return make_spec(outer, auto_scale=True)
 

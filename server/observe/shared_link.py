@@ -28,6 +28,8 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
     for rank, last in now.items():
         if not last.peak_bandwidth:  # it is on the first machine
             continue
+        if last.takes_fewer_steps:  # it pushes early, so its exchanges mostly wait for the others
+            continue
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count
         if exchanges < LEAST_EXCHANGES:

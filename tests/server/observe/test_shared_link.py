@@ -12,12 +12,12 @@ from kvstore.shared_types import Role
 SIZE = 3_000_000
 
 
-def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6):
+def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6, **fields):
     """`peaks`: each worker's bandwidth in MB/s, or 0 on the first machine."""
     history, progress, lines = History(), Progress(), []
     for number in range(1, 12):
         exchanges, now = Exchanges(number, number * exchange_seconds, number * SIZE), number * round_seconds
-        pushes = {"push_seconds": number * push_seconds, "sent": {"auto": number * SIZE}}
+        pushes = {"push_seconds": number * push_seconds, "sent": {"auto": number * SIZE}, **fields}
         reports = [Report(now, number, **pushes, exchanges=exchanges, peak_bandwidth=1e6 * peak) for peak in peaks]
         workers = [ProcessStatus(Role.WORKER, rank, "active", 0, "", "", 1, one) for rank, one in enumerate(reports)]
         history.add(structs.replace(NO_STATUS, processes=workers), now)
@@ -28,6 +28,10 @@ def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6):
 def test_it_comes_once_with_the_figures_and_the_remedy():
     (text,) = warnings([0] + [2] * 7, 10, 35)
     assert "7 remote workers share the 16.8 Mbit/s" in text and "10.0 s" in text and "faster link" in text
+
+
+def test_the_wait_of_balanced_workers_is_not_blamed_on_the_link():
+    assert not warnings([0] + [2] * 7, 10, 35, takes_fewer_steps=True)
 
 
 def test_slow_pushes_show_it_even_if_one_worker_has_never_had_the_link_to_itself():
