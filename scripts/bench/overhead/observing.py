@@ -31,6 +31,7 @@ from kvstore.server.observe.history import History
 from kvstore.server.observe.progress import Progress
 from kvstore.shared_types import Role
 from kvstore.values.arrays import describe
+from kvstore.values.participation import Participation
 from kvstore.values.progress import Logged
 
 BAR = 0.005
@@ -102,7 +103,7 @@ def main() -> int:
     machine = WorkerStateMachine(Config(), Member(Config(), Role.WORKER, scheduler="tcp://127.0.0.1:1"))
 
     def report() -> Report | None:
-        return Reporter(lambda: keys, Logged(), machine)()
+        return Reporter(lambda: keys, Logged(), machine, Participation())()
 
     once = seconds(report, 50)
     print(f"ResNet-50, {len(keys)} keys: encoding a round takes {1e3 * encoding:.1f} ms")
