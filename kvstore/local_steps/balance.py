@@ -109,7 +109,8 @@ class Balancer(Piggyback):
         # This worker's entry is 0 if the round has completed without it.
         speeds[self._rank] = self.speed or speeds[self._rank] or max(*speeds, 1)
         self._previous = self._speeds, self._fewest_steps
-        self._speeds = Speeds.of(speeds, self.exchange, self.fragments)
+        fragments = self.fragments if self.allows_standby else 1  # without standby, some are late in any case
+        self._speeds = Speeds.of(speeds, self.exchange, fragments)
         self._fewest_steps = 0 if self.allows_standby and not self._missing_laps else 1
 
     def keep_previous_steps(self) -> None:

@@ -126,7 +126,8 @@ def _train(tool: Tool, first: Machine, other: Machine) -> None:
     _wait(lambda: first.has_reached(JOIN_AT) and other.runs, first, other)
 
     hold_at(PREEMPT_AT)
-    _wait(lambda: first.has_reached(PREEMPT_AT) and other.has_reached(PREEMPT_AT), first, other)
+    # A slower machine may skip that step, and wait in the next round for the one that is held.
+    _wait(lambda: first.has_reached(PREEMPT_AT) or other.has_reached(PREEMPT_AT), first, other)
     first.preempt()
     _wait(lambda: first.exit_code is not None, other)
 
