@@ -174,10 +174,10 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
             self._register_buffers(args, model)
         self._cycle.add_hyperparameters({name: getattr(args, name, None) for name in _HYPERPARAMETERS})
         self._resume(run, state, others.get("optimizer"), others.get("lr_scheduler"))
-        for strategy, interval in (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps):
-            if strategy == "steps" and interval:
-                local.add_interval(int(interval))
         if run is not None:
+            for strategy, interval in (args.eval_strategy, state.eval_steps), (args.save_strategy, state.save_steps):
+                if strategy == "steps" and interval:
+                    local.add_interval(int(interval))
             self._extend(run)
             run.around_event("on_step_begin", self._begin_step)
             run.save_first_replica()

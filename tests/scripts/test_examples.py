@@ -77,10 +77,10 @@ def test_example(name: str, preloaded: list[str], tmp_path: Path) -> None:
         before, after = held_out_losses(output)
         assert after < before - 1
         old, new = (load_file(tmp_path / folder / "model.safetensors") for folder in ("tiny", "finetuned"))
-        # Ten steps of Adam move a weight by up to the sum of their learning rates. The merge bounds the norm of
-        # that change, but not its largest element.
+        # Ten steps of Adam move a weight by up to the sum of their learning rates, which auto_scale raises for the two
+        # machines. The merge bounds the norm of that change, but not its largest element.
         change = new["transformer.wte.weight"] - old["wte.weight"]
-        assert 0.01 < np.sqrt(np.mean(change**2)) < 0.063
+        assert 0.01 < np.sqrt(np.mean(change**2)) < 0.063 * 2**0.25
         assert (tmp_path / "finetuned" / "tokenizer_config.json").exists()
         speed, share, sent = re.findall(r"([\d,]+) tokens/s, computing (\d+)% of the time, ([\d.]+) MB sent", output)[0]
         assert int(speed.replace(",", "")) > 0 and 0 < int(share) <= 100

@@ -127,7 +127,8 @@ class ReplicaSteps:
             with self.round(steps_before + 1) as worker:
                 if worker is not None:
                     link.edits.before_round()
-                    self.synchronize(worker)
+                    with self._synchronizing(worker):
+                        worker.step()
         else:
             with link.call(between_rounds=True) as worker:
                 if worker is not None:
@@ -135,10 +136,11 @@ class ReplicaSteps:
                     worker.step()
         self.schedules.after_local_step(steps_before, is_round)
 
-    def synchronize(self, worker: Worker) -> None:
-        """Take a step of the worker that begins or ends a round."""
+    @contextmanager
+    def _synchronizing(self, worker: Worker) -> Iterator[None]:
+        """Around a step of the worker that begins or ends a round."""
         writes = worker.writes_next
-        worker.step()
+        yield
         self._link.edits.after_round(writes)
         worker.settle_checkpoint()
 
@@ -146,7 +148,8 @@ class ReplicaSteps:
         """Count a step that only other workers have trained."""
         if worker.syncs_next:
             self._link.edits.before_idle_round()
-            self.synchronize(worker)
+            with self._synchronizing(worker):
+                worker.step()
         else:
             worker.step()
 
