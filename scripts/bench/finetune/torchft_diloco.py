@@ -44,7 +44,7 @@ class TorchftDiloco:
             hostname=address,
             init_sync=False,  # all workers have loaded the same weights
         )
-        # Outer momentum raises the loss in a run of few rounds (docs/measured/outer.md).
+        # Outer momentum raises the loss in a run of few rounds.
         outer = torch.optim.SGD(model.parameters(), lr=1.0)
         self._diloco = DiLoCo(manager, [model], optimizer, outer, sync_every, use_bucketization=True)
         self._diloco.__enter__()
