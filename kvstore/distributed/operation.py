@@ -70,8 +70,10 @@ class Operation:
 
     def note_value(self, size: int, now: float) -> None:
         """Note that a pulled value of so many bytes has arrived."""
-        if not self.has_values and self.acknowledged_at is not None:
-            self.handle.idle_seconds = now - self.acknowledged_at
+        if self.acknowledged_at is not None:
+            self.handle.push_seconds = self.acknowledged_at - self.started
+            if not self.has_values:
+                self.handle.idle_seconds = now - self.acknowledged_at
         self.has_values = True
         self.pulled_bytes += size
 

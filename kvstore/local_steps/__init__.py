@@ -8,8 +8,9 @@
 | `partition` | the fragments of the model |
 | `fragment`, `round` | the life cycle of a round |
 | `schedule`, `grid` | the steps at which rounds begin and end |
-| `auto_length`, `overlap` | the choices of `sync_every="auto"`, and of `delay="auto"` with a fixed length |
-| `time_split`, `advice` | where a worker's time goes, and what the user is told |
+| `length_rule`, `auto_length` | the rule of `sync_every="auto"`, and the piggyback that measures and agrees |
+| `overlap` | the choice of `delay="auto"` with a fixed length |
+| `time_split`, `advice`, `slow_links` | where a worker's time goes, and what the user is told |
 | `device` | rounds on a GPU; the only file that imports PyTorch |
 | `catch_up`, `step_count` | the step at which a joiner, a late worker or a resumed job continues |
 | `periodic` | the step that a periodic checkpoint holds |

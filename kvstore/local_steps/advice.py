@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from kvstore.local_steps.auto_length import BLOCKED_SHARE, AutoLength
+from kvstore.errors import listed_ranks
+from kvstore.local_steps.auto_length import AutoLength
+from kvstore.local_steps.length_rule import Load
 from kvstore.local_steps.overlap import AutoDelay
 from kvstore.local_steps.schedule import Schedule
+from kvstore.local_steps.slow_links import harmful_links
 from kvstore.local_steps.time_split import TimeSplit
 
 HINT_SHARE = 0.1
@@ -15,6 +18,8 @@ LONG_ROUND = 20
 """A run with few rounds of fewer steps is only a trial."""
 LONG_STANDBY = 8
 """In rounds. A shorter standby may only last until the rounds have become longer."""
+HARMLESS_LENGTH = 6
+"""In longer rounds, added machines are worth markedly less."""
 
 
 class Advisor:
@@ -27,6 +32,7 @@ class Advisor:
         self._reported_length = 0
         self._has_reported_few_rounds = False
         self._has_reported_standby = False
+        self._reported_links: set[int] = set()
 
     def after_round(self, workers: int) -> str | None:
         """Return what is due after a round of fragment 0, in a job that has so many workers now."""
@@ -62,6 +68,38 @@ class Advisor:
             "trains again if faster machines leave"
         )
 
+    def hides_exchange(self) -> bool:
+        """Whether a faster link would gain little."""
+        auto, time = self._schedule.auto, self._schedule.time
+        if not isinstance(auto, AutoLength):
+            return time.waited_seconds <= HINT_SHARE * time.training_seconds
+        if not auto.costs:
+            return True
+        load = Load.of(list(auto.costs.values()))
+        load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
+        length = min(auto.agreement.after, auto.rule.length_for(load))
+        return length <= HARMLESS_LENGTH or auto.rule.is_cpu_bound(load)
+
+    def slow_link(self, rank: int, speaker: int) -> str | None:
+        """Return, once for each worker, that its link harms the job. That worker says so, and the `speaker`."""
+        auto = self._schedule.auto
+        if not isinstance(auto, AutoLength) or not auto.costs:
+            return None
+        if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
+            return None
+        slow = harmful_links(auto.rule, auto.costs)
+        if slow is None or slow.length_without >= auto.agreement.after or self._reported_links.issuperset(slow.ranks):
+            return None
+        self._reported_links.update(slow.ranks)
+        if rank != speaker and rank not in slow.ranks:
+            return None
+        machine = "this machine" if rank in slow.ranks else "that machine"
+        return (
+            f"the job is better off without worker {listed_ranks(slow.ranks)}: a slow link there makes all rounds "
+            f"{auto.agreement.after} steps long in place of about {slow.length_without}, which costs more than its "
+            f"steps add. Take {machine} out of the job, or give it a faster link"
+        )
+
     def too_few_rounds(self, steps: int, workers: int) -> str | None:
         """Return, once, that a run of so many steps gains little from its workers."""
         length = self._schedule.grid.after
@@ -85,19 +123,18 @@ class Advisor:
         if not auto.costs or self._reported_length / 2 < length < 2 * self._reported_length:
             return None
         self._reported_length = length
-        fastest = min(auto.costs)
-        overhead = max(cost.overhead for cost in auto.costs)
+        fastest, load = min(auto.costs.values()), Load.of(list(auto.costs.values()))
         fragments = auto.fragments_at(auto.agreement.pivot)
         split = f" in {fragments} fragments" if fragments > 1 else ""
         reason = "to hide the exchange"
-        if auto.rule.is_cpu_bound(fastest.flight, overhead) or not auto.rule.overlaps:
-            reason = f"to keep their cost under {100 * BLOCKED_SHARE:.0f} % of the time"
-        if auto.has_straggler and auto.rule.is_too_long(length, fastest.flight, overhead):
+        if auto.rule.is_cpu_bound(load) or not auto.rule.overlaps:
+            reason = "to limit the time that they take from training"
+        if auto.has_straggler and auto.rule.is_too_long(length, load):
             reason = "to fit the steps of a slower machine"
         return (
             f"sync_every='auto' chose rounds of {length} steps{split} from step {auto.agreement.pivot}, {reason}: an "
             f"exchange takes {fastest.flight_seconds:.2f} s ({fastest.flight:.1f} steps), and a round's CPU work "
-            f"{overhead:.1f} steps"
+            f"{load.overhead + load.background:.1f} steps"
         )
 
 

@@ -219,6 +219,7 @@ class LocalSteps(Run):
             try:
                 with self._synchronizing():
                     try:
+                        self._estimate_length()
                         self._prepare_checkpoint(starting)
                     finally:  # also after Ctrl-C, since all ranks must begin the same rounds
                         self._announce(starting)
@@ -229,6 +230,7 @@ class LocalSteps(Run):
                     arrays = self._end_rounds(ending, arrays, weights)
                 return self._after_rounds(starting, ending, arrays)
             finally:
+                self._schedule.time.is_overlapped = any(fragment.pending for fragment in self._fragments)
                 self._follow_fragments()
 
     def finish(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
@@ -241,6 +243,7 @@ class LocalSteps(Run):
         workers = len(self.kvstore.workers)  # the others may leave after the last round
         with self._blocking():
             arrays = self._finish(arrays)
+            self._schedule.time.is_overlapped = False
         self._periodic.after_finish()
         self._follow_fragments()
         self._tell(self._advisor.too_few_rounds(self._advisor.last_step or self.steps, workers))
@@ -433,6 +436,8 @@ class LocalSteps(Run):
                 fragment.observe_first_step(weights)
             if not self._schedule.is_idle:
                 fragment.local_steps += 1
+        if not self._schedule.time.own_steps:
+            self._schedule.time.note_first_step(self._clock())
         self._schedule.count_step()
         self._entered_at_finish = False
         self._phase = Phase.TRAINING

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
-from kvstore.local_steps.auto_length import AutoLength
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.diloco import LocalSteps
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
@@ -76,8 +75,6 @@ class BoundLocalSteps(LocalSteps):
             self._fragments.attach_balancer(balancer)
         if schedule.balancer is None:
             return
-        if self._job_runs_loop and isinstance(schedule.auto, AutoLength) and self.steps == 0 and not kv.replaces:
-            schedule.auto.shorten_first_round(kv)
         # A worker on standby pushes a whole round early, which would start the deadline for the others.
         may_idle = self._job_runs_loop and self.round_deadline is None
         schedule.balancer.allows_standby = may_idle and (schedule.length_adapts or self._settings.auto_scale)

@@ -25,6 +25,7 @@ class Stopwatch:
         self._started: float | None = None
         self._stopped: float | None = None
         self._idle_seconds = 0.0
+        self._push_seconds = 0.0
 
     def start(self, handle: Handle) -> None:
         self._started = time.monotonic()
@@ -32,6 +33,7 @@ class Stopwatch:
 
     def _stop(self, handle: Handle) -> None:
         self._idle_seconds = handle.idle_seconds
+        self._push_seconds = handle.push_seconds
         self._stopped = time.monotonic()
 
     @property
@@ -42,7 +44,7 @@ class Stopwatch:
         return (self._stopped or time.monotonic()) - self._started
 
     def flight(self) -> Flight:
-        return Flight(self.seconds or 0.0, self._idle_seconds)
+        return Flight(self.seconds or 0.0, self._idle_seconds, self._push_seconds)
 
 
 @dataclass

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -12,6 +13,7 @@ from kvstore.checkpoint.format import USER_STATE, Checkpoint
 from kvstore.errors import KVStoreError, is_aborted
 from kvstore.local_steps.advice import Advisor
 from kvstore.local_steps.arrays import device_weights, flatten, validate, write
+from kvstore.local_steps.auto_length import AutoLength
 from kvstore.local_steps.auto_scale import AutoScale
 from kvstore.local_steps.catch_up import CatchUp
 from kvstore.local_steps.fragment import Fragment
@@ -19,9 +21,7 @@ from kvstore.local_steps.ownership import is_owner, keep_auto_scale, outer_obsta
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.periodic import PeriodicSteps
 from kvstore.local_steps.schedule import Schedule
-from kvstore.local_steps.settings import (
-    Settings,
-)
+from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.step_count import steps_after
 from kvstore.runtime.interrupts import held
 from kvstore.shared_types import Key
@@ -29,6 +29,9 @@ from kvstore.store import KVStore
 from kvstore.values.progress import SCHEDULE
 
 log = logging.getLogger("kvstore")
+
+LARGE_MODEL = 20_000_000
+"""In parameters. A smaller one loses too little in its first rounds to be worth a collective."""
 
 
 class Phase(Enum):
@@ -94,6 +97,23 @@ class Run:
                 fragment.local_steps = self._schedule.steps - fragment.last_start(self._schedule.steps)
         return write(arrays, self._periodic.resumed_weights(may_differ=has_fragments).items())
 
+    def _estimate_length(self) -> None:
+        """Lengthen a large model's rounds before the first one. They would block training until they are measured."""
+        auto = self._schedule.auto
+        if not (isinstance(auto, AutoLength) and auto.is_at_first_round):
+            return
+        parameters = sum(array.size for array in self._fragments.global_weights().values())
+        if parameters < LARGE_MODEL:
+            return
+        length = auto.rule.estimate(parameters, self._schedule.time.step_seconds or math.inf)
+        if self._advisor.last_step is not None:  # the plan of the data counts on a result before the end
+            length = min(length, auto.rule.allowed(self._advisor.last_step / 4))
+        with self._waiting():
+            group = self.kvstore.group_at_round(self._catch_up.round_deadline)
+            lengths = group.all_gather(length, "the length of the first rounds", int)
+        auto.assume(min(lengths.values()))  # a straggler's, which is not balanced before the first result
+        self.kvstore.checkpoints.user_state.update(auto.user_state())
+
     def _prepare_checkpoint(self, starting: list[Fragment]) -> None:
         if starting:
             with self._waiting():
@@ -115,7 +135,10 @@ class Run:
         self._periodic.after_step()
         if self._fragments.first in ending:
             self.kvstore.participation.takes_fewer_steps = self._schedule.own_steps < self._schedule.length
+            self.kvstore.participation.hides_exchange = self._advisor.hides_exchange()
             self._tell(self._advisor.after_round(len(self.kvstore.workers)))
+            if slow_link := self._advisor.slow_link(self.kvstore.rank, speaker=self.kvstore.workers[0]):
+                log.warning("%s", slow_link)
             if standby := self._advisor.standby(self.kvstore.rank):
                 log.warning("%s", standby)
         return arrays

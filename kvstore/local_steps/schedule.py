@@ -9,22 +9,26 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvstore.local_steps.auto_length import AutoLength, LengthRule
+from kvstore.local_steps.auto_length import AutoLength
 from kvstore.local_steps.auto_scale import AutoScale
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.grid import Grid
+from kvstore.local_steps.length_rule import LengthRule
 from kvstore.local_steps.overlap import AutoDelay, longest_delay
 from kvstore.local_steps.settings import Delay, Timing, check_delay
 from kvstore.local_steps.time_split import Flight, TimeSplit
 from kvstore.validation import wrong_parameter
 from kvstore.values.work import Work
 
+AUTO_PERIOD = 6
+"""The plans in checkpoints depend on it."""
+
 
 class Schedule:
     """Attributes:
         fragments: their current number.
         auto: the piggyback that adapts the rounds, if a setting is "auto".
-        first_length: that of a new job's first round.
+        period: the steps over which a plan counts throughput: a fixed `sync_every`, or about `AUTO_PERIOD`.
         is_idle: whether the steps that are counted now are ones that only other workers train.
     """  # fmt: skip
 
@@ -40,9 +44,9 @@ class Schedule:
         if timing.sync_every == "auto":
             rule = LengthRule(timing.delay != 0, timing.fragments, timing.may_split)
             self.auto = AutoLength(rule, rank, workers, self.time)
-            self.first_length = rule.first().after
+            self.period = rule.allowed(AUTO_PERIOD)
         else:
-            self.first_length = timing.sync_every
+            self.period = timing.sync_every
             if timing.delay == "auto" and self.max_delay > 0:
                 self.auto = AutoDelay(timing.sync_every, rank, workers, self.time, timing.may_split)
         if timing.balance:
@@ -91,7 +95,7 @@ class Schedule:
         """The rounds of fragment 0. The next one is certain; later ones may still move."""
         if isinstance(self.auto, AutoLength):
             return self.auto.agreement.grid
-        return Grid.regular(self.first_length)
+        return Grid.regular(self.period)
 
     @property
     def length(self) -> int:
@@ -110,10 +114,13 @@ class Schedule:
         """Return the longest delay of the last round up to this step.
 
         The preceding round's length limits it too. So it never exceeds what the plan of the data has counted on.
+        The first round is exempt, since it comes early also where the exchange needs many steps.
         """
         grid = self.grid
         start = grid.last_start(step)
-        return longest_delay(self._delay, min(grid.length(start - 1), grid.length(start)))
+        preceding, length = grid.length(start - 1), grid.length(start)
+        is_first = start == preceding
+        return longest_delay(self._delay, length if is_first else min(preceding, length))
 
     def delay_at(self, step: int) -> int:
         longest = self.max_delay_at(step)
@@ -144,7 +151,7 @@ class Schedule:
         steps = self.next_step(self.steps)
         self.time.steps += steps - self.steps
         if not self.is_idle:
-            self.time.own_steps += 1
+            self.time.count_own_step()
         self.move_to(steps)
 
     def move_to(self, steps: int) -> None:

@@ -72,6 +72,11 @@ def steps_per_round(speeds: Speeds, length: int) -> tuple[int, ...]:
     return steps_within(best)
 
 
+def worth_of(machines: float, stretch: float) -> float:
+    """Estimate what so many machines are worth, if their rounds are `stretch` times as long as they could be."""
+    return 1 + (machines - 1) * math.pow(stretch, -LENGTH_EXPONENT)
+
+
 def round_for_stragglers(speeds: Speeds, needed: float, length_for: Callable[[float], int]) -> float:
     """Return how long a round should last at least, if the link and the CPU need `needed`.
 
@@ -83,7 +88,7 @@ def round_for_stragglers(speeds: Speeds, needed: float, length_for: Callable[[fl
     def worth(time: float) -> float:
         length = length_for(time)
         machines = sum(speed for speed in speeds.present if speeds.shortest_round(speed) <= length)
-        return 1 + (machines - 1) * float((shortest / length) ** LENGTH_EXPONENT)
+        return worth_of(machines, length / shortest)
 
     best = needed
     for time in sorted(map(speeds.shortest_round, speeds.present)):

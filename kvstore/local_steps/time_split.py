@@ -13,6 +13,17 @@ class Lap(NamedTuple):
     waited_seconds: float
     steps: int
     own_steps: int
+    overlapped_seconds: float
+    overlapped_steps: int
+
+    @property
+    def background_seconds(self) -> float:
+        """How much longer the steps took that overlapped with a round, compared with the others."""
+        other_steps = self.own_steps - self.overlapped_steps
+        if not other_steps:
+            return 0.0
+        usual = (self.training_seconds - self.overlapped_seconds) / other_steps
+        return max(self.overlapped_seconds - self.overlapped_steps * usual, 0.0)
 
 
 class TimeSplit:
@@ -21,6 +32,7 @@ class TimeSplit:
     Attributes:
         waited_seconds: the part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
         steps, own_steps: the job's and this worker's, which differ under `balance`. The caller counts them.
+        is_overlapped: whether a round is pending. The caller sets it within a block.
     """
 
     def __init__(self, now: float) -> None:
@@ -29,14 +41,35 @@ class TimeSplit:
         self.waited_seconds = 0.0
         self.steps = 0
         self.own_steps = 0
+        self.is_overlapped = False
+        self._overlapped_seconds = 0.0
+        self._overlapped_steps = 0
+        self._first_step_seconds = 0.0
         self._since = now
         self._depth = 0
         self._waited_in_block = 0.0
+
+    def count_own_step(self) -> None:
+        self.own_steps += 1
+        if self.is_overlapped:
+            self._overlapped_steps += 1
+
+    def note_first_step(self, now: float) -> None:
+        self._first_step_seconds = self.training_seconds + (0.0 if self._depth else now - self._since)
+
+    @property
+    def step_seconds(self) -> float:
+        """Within a block: the mean time of a step, or 0. The first is left out, as it includes the script's set-up."""
+        if self.own_steps < 2:
+            return 0.0
+        return (self.training_seconds - self._first_step_seconds) / (self.own_steps - 1)
 
     def block(self, now: float) -> None:
         self._depth += 1
         if self._depth == 1:
             self.training_seconds += now - self._since
+            if self.is_overlapped:
+                self._overlapped_seconds += now - self._since
             self._since = now
 
     def note_wait(self, seconds: float) -> None:
@@ -51,7 +84,15 @@ class TimeSplit:
             self._since, self._waited_in_block = now, 0.0
 
     def totals(self) -> Lap:
-        return Lap(self.training_seconds, self.blocked_seconds, self.waited_seconds, self.steps, self.own_steps)
+        return Lap(
+            self.training_seconds,
+            self.blocked_seconds,
+            self.waited_seconds,
+            self.steps,
+            self.own_steps,
+            self._overlapped_seconds,
+            self._overlapped_steps,
+        )
 
 
 class LapTimer:
@@ -70,3 +111,4 @@ class Flight(NamedTuple):
 
     seconds: float = 0.0
     idle_seconds: float = 0.0
+    push_seconds: float = 0.0

@@ -34,6 +34,8 @@ class Handle:
         self.before_result: Callable[[], None] | None = None  # called by `wait` if the call has succeeded
         self.idle_seconds = 0.0
         """For a pushpull, the time from the end of the push to the first result: mostly a wait for other workers."""
+        self.push_seconds = 0.0
+        """For a pushpull, the time from its start until the servers had all of the push."""
 
     def __repr__(self) -> str:
         state = "pending" if not self.done() else "done" if self.succeeded() else "failed"

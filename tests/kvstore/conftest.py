@@ -15,6 +15,7 @@ import pytest
 
 from kvstore.config import Config, read_config
 from kvstore.distributed.store import DistStore
+from kvstore.local_steps import length_rule, run
 from kvstore.network.addresses import advertise, bind_endpoints, scheduler_endpoint, split_tcp
 from kvstore.network.wire import Wire
 from kvstore.network.zmq import ZmqTransport
@@ -143,3 +144,11 @@ def make_job() -> Iterator[Callable[..., Job]]:
     yield make
     for job in jobs:
         job.close()
+
+
+@pytest.fixture
+def large_model(monkeypatch):
+    """Its exchange is assumed to take 10 s."""
+    estimate = length_rule.LengthRule.estimate
+    monkeypatch.setattr(run, "LARGE_MODEL", 0)
+    monkeypatch.setattr(length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 200_000_000, step))

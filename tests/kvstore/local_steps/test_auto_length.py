@@ -11,27 +11,34 @@ from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import Timing
 from kvstore.local_steps.time_split import Flight
 
-AUTO, SLOTS = Timing("auto", "auto"), 4
+AUTO, SLOTS = Timing("auto", "auto"), 8
 
 
 @dataclass
 class Machine:
-    """Times are seconds. `hidden` is a part of the download that looks like waiting."""
+    """Times are seconds. `hidden` is a part of the download that looks like waiting.
+
+    `background` slows the first step of each exchange, and `variation` is the standard deviation of a step's time.
+    """
 
     step: float = 1.0
     up: float = 0.05
     down: float = 0.05
     overhead: float = 0.0
     hidden: float = 0.0
+    background: float = 0.0
+    variation: float = 0.0
     now: float = 0.0
     schedule: Schedule = field(init=False)
 
-    def train_until(self, is_pending):
+    def train_until(self, is_pending, rng):
         """Take steps until a round begins, or until the pending one ends."""
+        self.schedule.time.is_overlapped = is_pending
+        self.now += self.background * is_pending
         while True:
             starts, ends = self.schedule.due(0, is_pending)
             self.schedule.count_step()
-            self.now += self.step
+            self.now += rng.gauss(self.step, self.variation) if self.variation else self.step
             if starts or ends:
                 self.schedule.time.block(self.now)
                 return ends
@@ -56,7 +63,7 @@ class Job:
         return [self.round() for _ in range(rounds)]
 
     def round(self):
-        blocks = [machine.train_until(is_pending=False) for machine in self.machines]
+        blocks = [machine.train_until(is_pending=False, rng=self.random) for machine in self.machines]
         ((_, length),) = {(machine.schedule.steps, machine.schedule.length) for machine in self.machines}
         table = sum(machine.schedule.auto.before_round() for machine in self.machines)
         noise = 1 + self.random.uniform(-self.jitter, self.jitter)
@@ -68,12 +75,12 @@ class Job:
             seconds = arrival - machine.now
             if not is_blocking:
                 schedule.time.unblock(machine.now)
-                machine.train_until(is_pending=True)
+                machine.train_until(is_pending=True, rng=self.random)
             schedule.time.note_wait(max(arrival - machine.now, 0))
             machine.now = max(arrival, machine.now)
             schedule.auto.table[:] = table
             schedule.auto.after_round()
-            schedule.note_round(Flight(seconds, seconds - noise * (machine.up + machine.down)))
+            schedule.note_round(Flight(seconds, seconds - noise * (machine.up + machine.down), noise * machine.up))
             schedule.time.unblock(machine.now)
         return length
 
@@ -100,12 +107,67 @@ def choices(lengths):
 )
 def test_it_settles_at_once_on_a_round_that_hides_the_link_and_the_cpu(costs, timing, length):
     job = Job(Machine(**costs), Machine(**costs), timing=timing)
-    assert job.run(30) == [6] * 3 + [length] * 27
+    assert job.run(30) == [3] * 3 + [length] * 27
     assert job.training_share(10) > 0.92
 
 
+@pytest.mark.parametrize("exchange", [0.7, 0.95, 1.1])
+def test_an_exchange_of_about_one_step_keeps_the_shortest_round_or_returns_to_it(exchange):
+    job = Job(Machine(overhead=0.03), remote := Machine(up=exchange - 0.05, overhead=0.03))
+    assert choices(job.run(20)) == [3] and job.training_share(10) > 0.95
+    remote.up += 1
+    assert job.run(10)[-1] == 6
+    remote.up -= 1
+    assert job.run(10)[-1] == 3
+
+
+def test_background_work_that_slows_the_steps_lengthens_the_rounds():
+    job = Job(Machine(background=2), Machine(background=2))
+    job.run(20)
+    assert 0.82 <= job.training_share(10) < 0.9
+
+
+def test_steps_of_varying_time_are_not_taken_for_background_work():
+    assert choices(Job(*(Machine(variation=0.25) for _ in range(8))).run(300)) == [3]
+
+
+def advice_on_links(machines):
+    """Return what each worker says, and whether the exchange counts as hidden."""
+    job, said = Job(*machines), {}
+    advisors = [Advisor(machine.schedule) for machine in machines]
+    for _ in range(30):
+        job.round()
+        for rank, advisor in enumerate(advisors):
+            if text := advisor.slow_link(rank, speaker=0):
+                assert rank not in said
+                said[rank] = text
+    return said, advisors[0].hides_exchange()
+
+
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_a_worker_whose_link_harms_the_job_is_named(direction):
+    said, is_hidden = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
+    assert said.keys() == {0, 2} and not is_hidden
+    assert "better off without worker 2" in said[0] and "in place of about 3" in said[0] and "this machine" in said[2]
+
+
+@pytest.mark.parametrize(
+    ("others", "is_hidden"),
+    [
+        pytest.param([{"up": 0.8}] * 7, True, id="the exchange fits into a step"),
+        pytest.param([{"up": 8}] * 7, False, id="all links are slow"),
+        pytest.param([{"up": 8}], False, id="the only joiner still adds something"),
+        pytest.param([{"up": 0.2}, {"up": 1.5}], True, id="its steps make up for the longer rounds"),
+        pytest.param([{}, {}, {"step": 5}], True, id="a straggler"),
+        pytest.param([{"overhead": 3}, {}, {"up": 3}], True, id="the CPU needs long rounds anyway"),
+    ],
+)
+def test_no_other_worker_is_named(others, is_hidden):
+    assert advice_on_links([Machine(), *(Machine(**costs) for costs in others)]) == ({}, is_hidden)
+
+
 def test_a_straggler_does_not_lengthen_the_rounds():
-    assert choices(Job(Machine(), Machine(step=3)).run(50)) == [6, 3]
+    assert choices(Job(Machine(), Machine(step=3)).run(50)) == [3]
 
 
 def test_it_follows_a_link_in_both_directions_and_ignores_one_outage():
@@ -139,7 +201,7 @@ def test_jitter_does_not_make_it_oscillate():
 
 
 def test_a_straggler_beside_the_servers_does_not_hide_the_slow_link_of_another_worker():
-    assert choices(Job(Machine(step=1.05), Machine(up=5, down=5)).run(200)) == [6, 18, 36]
+    assert choices(Job(Machine(step=1.05), Machine(up=5, down=5)).run(200)) == [3, 18, 36]
 
 
 def test_shrinking_that_has_to_be_undone_is_tried_ever_less_often():
@@ -152,7 +214,7 @@ def test_shrinking_that_has_to_be_undone_is_tried_ever_less_often():
 def test_the_model_is_split_only_if_that_shortens_the_rounds(costs, fragments):
     job = Job(machine := Machine(**costs), timing=Timing("auto", "auto", may_split=True))
     job.run(3)
-    assert [machine.schedule.auto.fragments_at(step) for step in (23, 24)] == [1, fragments]
+    assert [machine.schedule.auto.fragments_at(step) for step in (11, 12)] == [1, fragments]
 
 
 def test_the_first_choice_and_large_changes_are_reported():
@@ -163,7 +225,7 @@ def test_the_first_choice_and_large_changes_are_reported():
         job.round()
         said.append(advisor.after_round(2))
     first, second = filter(None, said)
-    assert "rounds of 15 steps from step 24" in first and "rounds of 75 steps" in second
+    assert "rounds of 15 steps from step 12" in first and "rounds of 75 steps" in second
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def test_a_balanced_straggler_meets_the_others_at_every_round(make_job, clock):
 
 
 @each_setting
-@pytest.mark.parametrize("lost_at", [3, 19, 23, 29, 190])
+@pytest.mark.parametrize("lost_at", [2, 3, 10, 11, 19, 23, 29, 190])
 def test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at):
     job = make_job(2, 2, min_workers=2)
     other, _ = job.parallel(lambda store: Auto(store, clock, **settings).train(lost_at))
@@ -98,7 +98,7 @@ def test_a_resumed_job_begins_with_its_rounds(make_job, clock, tmp_path, setting
         assert_no_progress_is_lost(trainers, 140)
 
 
-@pytest.mark.parametrize("saved_at", [2, 19, 23, 49])
+@pytest.mark.parametrize("saved_at", [2, 10, 19, 23, 49])
 @pytest.mark.parametrize("is_new_job", [False, True])
 def test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job):
     def save(store):
@@ -119,6 +119,33 @@ def test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_
     job = make_job(2, 1)
     earlier = job.parallel(save)
     assert_no_progress_is_lost((make_job(2, 1) if is_new_job else job).parallel(load), 100)
+
+
+def test_a_large_model_overlaps_even_its_first_round(make_job, clock, large_model):
+    def train(store):
+        trainer = Auto(store, clock)
+        trainer.step_seconds = 50.0  # the first step compiles
+        trainer.train(1).step_seconds = (0.5, 1.0)[store.rank]
+        trainer.train(3)
+        assert (trainer.local.sync_every, trainer.local.delay) == (39, 13), "by the slower worker's steps"
+        assert not trainer.train(14).local.writes_next and trainer.train(15).local.writes_next
+        return trainer.finish(500)
+
+    trainers = make_job(2, 1).parallel(train)
+    assert_agree(*trainers)
+    assert_no_progress_is_lost(trainers, 500)
+    assert trainers[0].lengths[500] == 3
+
+
+@each_setting
+@pytest.mark.parametrize("lost_at", [1, 3, 8])
+def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, clock, large_model, settings, lost_at):
+    test_a_worker_that_joins_has_the_same_rounds(make_job, clock, settings, lost_at)
+
+
+@pytest.mark.parametrize("saved_at", [2, 3, 8])
+def test_a_large_model_is_saved_in_its_first_round(make_job, clock, large_model, tmp_path, saved_at):
+    test_a_saved_job_continues_with_its_rounds(make_job, clock, tmp_path, saved_at, is_new_job=True)
 
 
 def alone(**settings):

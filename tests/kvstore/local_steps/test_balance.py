@@ -66,7 +66,7 @@ def test_nobody_waits_after_the_first_round(make_job: Any, clock: Clock, setting
 
 def test_a_step_that_reaches_the_split_begins_no_round_from_before_it():
     schedule = Schedule(Timing("auto", "auto", may_split=True, balance=True), 0, 2, 0.0)
-    schedule.auto.agreement = schedule.auto.agreement._replace(split_at=6)
+    schedule.auto.agreement = schedule.auto.agreement._replace(before=6, after=6, split_at=6)
     schedule.balancer.table[:] = 1, 6
     schedule.balancer.after_round()
     assert schedule.update_fragments()

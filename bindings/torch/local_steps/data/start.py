@@ -52,7 +52,7 @@ def start_sharing(
             worker.share_samples(size, seed, job_runs_loop)
             ledger = worker.ledger
             if ledger is not None and settings is not None:
-                planner = Planner(settings.epochs, settings.steps, worker.schedule.first_length)
+                planner = Planner(settings.epochs, settings.steps, worker.schedule.period)
                 ledger.step = worker.steps
                 ledger.start_planning(planner, per_step * replica.size * planner.period)
     if stream is not None:

@@ -126,6 +126,14 @@ def test_any_mix_of_machines_sees_all_samples_and_outruns_its_fastest(make_job, 
     assert "ended its loop" not in caplog.text
 
 
+@pytest.mark.parametrize(("seconds", "size", "length"), [(1, 600, 39), (4, 600, 9), (1, 60, 9)])
+def test_the_long_first_round_of_a_large_model_loses_no_samples(make_job, clock, large_model, seconds, size, length):
+    machines = run(make_job, clock, [1, seconds], size=size)
+    assert machines[0].lengths[4] == length
+    assert {index for machine in machines for index in machine.seen} == set(range(size))
+    assert sum(len(machine.seen) for machine in machines) <= size + length
+
+
 def test_equal_machines_take_every_step(make_job, clock):
     machines = run(make_job, clock, [1, 1.03, 0.98], size=300, jitter=0.03)
     assert all(list(machine.times) == list(range(1, machine.local.steps + 1)) for machine in machines)
