@@ -22,10 +22,12 @@ from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
+from kvstore.local_steps.length_rule import Costs, LengthRule
 from kvstore.local_steps.scaled import scaled_merge
 from kvstore.network.bandwidth import FAR
 from kvstore.network.tunnel.stream import MAX_CONNECTIONS
 from kvstore.server.measure.codecs import measure, parse_codec
+from kvstore.server.observe.traffic import HEADERS, gigabytes_per_hour
 from kvstore.server.tables import console, table
 
 RULE = (
@@ -38,8 +40,6 @@ BUCKET = 25 << 20
 """Bytes of gradients that DistributedDataParallel gathers before it sends any."""
 BUSY = 0.9
 """The part of the time that machines should compute."""
-HEADERS = 1.065
-"""Bytes on a link for each byte of payload: Ethernet, IP and TCP add their headers, and acknowledgements come back."""
 HANDLING = 1.5
 """CPU time of a round for each second in its codec: the rest goes to messages, checks and cache misses."""
 UNEVEN = 1.2
@@ -51,6 +51,8 @@ PACKET = 1448
 FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
 """Bytes in flight on a TCP connection after a pause, and at most with a stock Linux's buffers."""
 POWERSGD_RANK = 4
+BLOCKED_PER_PARAMETER = 6e-9
+"""Seconds for which a round of local steps blocks training, to copy the weights and AdamW's state."""
 FIRST_BATCH = 24 << 20
 """Uncompressed bytes that a worker has pushed before the first result reaches it: about one message each way."""
 
@@ -243,7 +245,7 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
 
 
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
-    """Say how long such a round takes with the codec of this `name`, and whether the first machine limits it."""
+    """Say how long such a round takes with the codec of this `name`, what limits it, and what traffic results."""
     seconds = launched_round(job, push, pull)
     text = (
         f"Under gradkv launch, all traffic crosses the first machine's link. With the codec {name}, the exchange in a "
@@ -253,7 +255,24 @@ def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
     faster = launched_round(replace(job, first_bandwidth=enough), push, pull)
     if faster < 0.75 * seconds:
         text += f" That link is the limit: with {enough * 8 / 1e6:g} Mbit/s there, it takes {faster:.1f} s."
-    return text
+    length = launched_length(job, seconds)
+    size, round_seconds = 4 * job.elements, length * job.step
+    return text + (
+        f" sync_every='auto' chooses rounds of about {length} steps. Each joined machine then sends "
+        f"{gigabytes_per_hour(size * push.share, round_seconds)}, and the first one "
+        f"{gigabytes_per_hour((job.machines - 1) * size * pull.share, round_seconds)}."
+    )
+
+
+def launched_length(job: Job, exchange_seconds: float) -> int:
+    """Predict the steps of a round under `sync_every="auto"`, by the job's own rule."""
+    rule = LengthRule(may_split=True)
+    costs = Costs(
+        flight=exchange_seconds / job.step,
+        overhead=BLOCKED_PER_PARAMETER * job.elements / job.step,
+        flight_seconds=exchange_seconds,
+    )
+    return rule.decide(rule.first(), [costs]).after
 
 
 def _powersgd(job: Job, seconds_per_byte: float) -> Way:

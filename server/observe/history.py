@@ -193,8 +193,11 @@ class History:
     def shared_link_warning(self) -> str | None:
         if not self._samples:
             return None
-        live = {worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in OUT}
-        return shared_link_warning(self._samples[0].reports, live)
+        return shared_link_warning(self._samples[0].reports, self.live_reports)
+
+    @property
+    def live_reports(self) -> dict[int, Report]:
+        return {worker.rank: worker.report for worker in self.workers if worker.report and worker.state not in OUT}
 
     def bytes_per_second(self, rank: int) -> tuple[float, float]:
         """Return what a worker sent and received of late."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.server.observe.history import PACE, History
 from kvstore.server.observe.shares import NOTABLE_SHARE
+from kvstore.server.observe.traffic import TrafficNote
 from kvstore.server.observe.view import View, view_of
 from kvstore.server.tables import plain
 
@@ -34,6 +35,7 @@ class Progress:
         self._alerted: set[str] = set()
         self._left_out: dict[int, int] = {}
         self._has_named_link = False
+        self._traffic = TrafficNote()
 
     def lines(self, history: History) -> list[str]:
         """Return what to say now. The first NaN under each logged name is announced immediately.
@@ -51,6 +53,8 @@ class Progress:
         if not self._has_named_link and (text := history.shared_link_warning()):
             self._has_named_link = True
             alerts.append(f"warning: {text}")
+        if text := self._traffic.take(history.live_reports):
+            alerts.append(text)
         return alerts + self._periodic(history)
 
     def _periodic(self, history: History) -> list[str]:

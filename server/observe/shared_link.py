@@ -30,6 +30,8 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
             continue
         if last.takes_fewer_steps:  # it pushes early, so its exchanges mostly wait for the others
             continue
+        if last.hides_exchange:
+            return None
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count
         if exchanges < LEAST_EXCHANGES:
@@ -48,7 +50,7 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
     if min(exchange_slowdowns) < EXCHANGE_SLOWDOWN and median(push_slowdowns) < PUSH_SLOWDOWN:
         return None
     return (
-        f"the first machine's link limits this job, so more machines will not pay: {len(durations)} remote workers "
+        f"the first machine's link limits this job, so added machines gain less: {len(durations)} remote workers "
         f"share the {sum(throughputs) * 8 / 1e6:.3g} Mbit/s that it delivers, and an exchange takes "
         f"{min(durations):.1f} s. Run `gradkv launch` on a machine with a faster link, above all for upload, or train "
         "fewer parameters. `gradkv plan --first-bandwidth RATE` predicts the gain"

@@ -17,3 +17,12 @@ def test_rounds_on_home_links(monkeypatch, machines, first, measured, is_limit):
     job = plan.Job(machines, 12.6e6, 0.5, 20 * MBIT, 0.04, 0.005, 100 * MBIT, first_bandwidth=first)
     assert plan.launched_round(job, AUTO, AUTO) == pytest.approx(measured, rel=0.3)
     assert ("That link is the limit" in plan.launch_verdict(job, "auto", AUTO, AUTO)) == is_limit
+
+
+def test_the_length_of_the_rounds_and_the_traffic(monkeypatch):
+    monkeypatch.setattr(plan, "measure_merge", lambda: 2e-9)
+    job = plan.Job(8, 40e6, 12, 100 * MBIT, 0.15, 0.001)
+    text = plan.launch_verdict(job, "auto", AUTO, AUTO)
+    assert "rounds of about 3 steps" in text
+    assert "sends 1.1 GB per hour, and the first one 7.8 GB per hour" in text  # 100 rounds of 10.5 MB, and headers
+    assert plan.launched_length(job, exchange_seconds=360) == 39, "in three fragments"

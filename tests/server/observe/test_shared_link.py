@@ -1,4 +1,4 @@
-"""The warning that the first machine's link limits a job."""
+"""What `launch` says about the first machine's link: that it limits a job, and its traffic."""
 
 import pytest
 from msgspec import structs
@@ -12,17 +12,18 @@ from kvstore.shared_types import Role
 SIZE = 3_000_000
 
 
-def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6, **fields):
+def warnings(peaks, exchange_seconds, round_seconds, push_seconds=1.6, about="first machine", **fields):
     """`peaks`: each worker's bandwidth in MB/s, or 0 on the first machine."""
     history, progress, lines = History(), Progress(), []
     for number in range(1, 12):
         exchanges, now = Exchanges(number, number * exchange_seconds, number * SIZE), number * round_seconds
         pushes = {"push_seconds": number * push_seconds, "sent": {"auto": number * SIZE}, **fields}
+        pushes["pulled_bytes"] = number * SIZE // 2
         reports = [Report(now, number, **pushes, exchanges=exchanges, peak_bandwidth=1e6 * peak) for peak in peaks]
         workers = [ProcessStatus(Role.WORKER, rank, "active", 0, "", "", 1, one) for rank, one in enumerate(reports)]
         history.add(structs.replace(NO_STATUS, processes=workers), now)
         lines += progress.lines(history)
-    return [line for line in lines if "first machine" in line]
+    return [line for line in lines if about in line]
 
 
 def test_it_comes_once_with_the_figures_and_the_remedy():
@@ -32,6 +33,16 @@ def test_it_comes_once_with_the_figures_and_the_remedy():
 
 def test_the_wait_of_balanced_workers_is_not_blamed_on_the_link():
     assert not warnings([0] + [2] * 7, 10, 35, takes_fewer_steps=True)
+
+
+def test_a_shared_link_that_short_rounds_hide_is_no_fault():
+    assert not warnings([0] + [2] * 7, 10, 35, hides_exchange=True)
+
+
+def test_the_traffic_is_told_once_if_any_leaves_the_machine():
+    (text,) = warnings([0] + [2] * 7, 10, 36, about="traffic")  # 100 rounds per hour
+    assert "sends about 0.32 GB per hour, and this one 0.16 GB per hour to each (1.1 GB per hour in all)" in text
+    assert not warnings([0, 0], 10, 36, about="traffic")
 
 
 def test_slow_pushes_show_it_even_if_one_worker_has_never_had_the_link_to_itself():

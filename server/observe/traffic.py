@@ -1,0 +1,58 @@
+"""Says once how much the machines of a launched job send, since clouds charge for that. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvstore.network.report import Report
+
+FIRST_EXCHANGES = 4
+"""They are not counted, since the rounds have not found their length yet."""
+LEAST_EXCHANGES = 2
+LEAST_SECONDS = 30.0
+HEADERS = 1.065
+"""Bytes on a link for each byte of payload: Ethernet, IP and TCP add their headers, and acknowledgements come back."""
+
+
+def gigabytes_per_hour(payload: float, seconds: float) -> str:
+    """Return the traffic with its headers, to two digits."""
+    rounded = float(f"{HEADERS * payload / seconds * 3600 / 1e9:.2g}")
+    return f"{rounded:g} GB per hour"
+
+
+class TrafficNote:
+    """Measures one remote worker from the end of an exchange to the end of another, so over whole rounds."""
+
+    def __init__(self) -> None:
+        self._since: dict[int, Report] = {}
+        self._counts: dict[int, int] = {}
+        self._is_given = False
+
+    def take(self, reports: Mapping[int, Report]) -> str | None:
+        """Return the note if it is due, given the live workers' latest reports."""
+        if self._is_given:
+            return None
+        remote = {rank: report for rank, report in reports.items() if report.peak_bandwidth}
+        counts_before, self._counts = self._counts, {rank: report.exchanges.count for rank, report in remote.items()}
+        for rank, last in remote.items():
+            if last.exchanges.count < FIRST_EXCHANGES:
+                self._since.pop(rank, None)  # that of an earlier worker with this rank
+            elif last.exchanges.count != counts_before.get(rank):
+                first = self._since.setdefault(rank, last)
+                exchanges = last.exchanges.count - first.exchanges.count
+                if exchanges >= LEAST_EXCHANGES and last.seconds - first.seconds >= LEAST_SECONDS:
+                    self._is_given = True
+                    return _describe(first, last, len(remote))
+        return None
+
+
+def _describe(first: Report, last: Report, remote_workers: int) -> str:
+    seconds = last.seconds - first.seconds
+    sent, pulled = last.sent_bytes - first.sent_bytes, last.pulled_bytes - first.pulled_bytes
+    total = f" ({gigabytes_per_hour(remote_workers * pulled, seconds)} in all)" if remote_workers > 1 else ""
+    return (
+        f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
+        f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}. To lower it, train fewer parameters, as with "
+        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too: with "
+        "--local-steps, add --local-steps-option sync_every=STEPS --local-steps-option auto_scale=true"
+    )
