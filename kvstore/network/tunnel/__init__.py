@@ -14,6 +14,7 @@ The *relay* is a helper process. In a thread it would wait for the interpreter l
 | `client` | `Tunnel`: starts the relay and gives it commands |
 | `protocol` | the handshake and the frames |
 | `segments`, `stream` | pure: numbering, acknowledging and resending; the number and the health of connections |
+| `shares`, `pacer` | pure: divide a gateway's link among its streams; keep a sender to its share |
 | `relay` | the process |
 | `pump` | moves the bytes of one stream between its sockets |
 | `dialer`, `gateway` | open and accept connections |

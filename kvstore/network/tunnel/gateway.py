@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -13,6 +14,7 @@ from kvstore.network.addresses import SCHEDULER_ROUTE
 from kvstore.network.tunnel.client import Address
 from kvstore.network.tunnel.protocol import HELLO_BYTES, MAGIC, MAX_SEGMENT, Hello, Verdict
 from kvstore.network.tunnel.pump import Pump
+from kvstore.network.tunnel.shares import SAMPLE, Shares
 from kvstore.network.tunnel.sockets import accepted, connect, receive_exactly, spawn
 
 MAX_HANDSHAKES = 512
@@ -28,7 +30,13 @@ class _Accepted:
     """A stream, and the numbers of all connections that it has had."""
 
     pump: Pump
+    route: str
     connections: set[int] = field(default_factory=set)
+
+    @property
+    def carries_values(self) -> bool:
+        """A launcher names the route to each server by its port."""
+        return self.route.isdecimal() and not self.pump.closed.is_set()
 
 
 class Gateway:
@@ -43,8 +51,21 @@ class Gateway:
         self._rejections = Throttle(10.0)
 
     async def serve(self, listener: socket.socket) -> None:
+        spawn(self._share_link())
         async for connection in accepted(listener):
             spawn(self._handle(connection))
+
+    async def _share_link(self) -> None:
+        """Only at a launcher's gateway do streams get shares. Other gateways see just a part of their link."""
+        incoming, outgoing = Shares[bytes](time.monotonic()), Shares[bytes](time.monotonic())
+        while True:
+            await asyncio.sleep(SAMPLE)
+            live = {key: known.pump.stream for key, known in self._streams.items() if known.carries_values}
+            far, now = {key: stream for key, stream in live.items() if stream.sender.link.is_far}, time.monotonic()
+            theirs = incoming.update({key: stream.receiver.received_bytes for key, stream in far.items()}, now)
+            ours = outgoing.update({key: stream.sender.acknowledged_bytes for key, stream in far.items()}, now)
+            for key, stream in live.items():
+                stream.peer_share, stream.sender.pacer.share = theirs.get(key, 0), ours.get(key, 0)
 
     async def _handle(self, connection: socket.socket) -> None:
         with connection, contextlib.suppress(OSError):
@@ -83,7 +104,8 @@ class Gateway:
             if hello.stream not in self._streams and not hello.resumes:
                 if (local := await self._open_route(hello.route)) is None:
                     return Verdict.NO_ROUTE
-                self._streams[hello.stream] = _Accepted(self._new_pump(local))
+                self._streams[hello.stream] = _Accepted(self._new_pump(local), hello.route)
+                self._streams[hello.stream].pump.stream.is_gateway = True
         stream = self._streams.get(hello.stream)
         if stream is None or hello.connection in stream.connections:
             return Verdict.UNKNOWN_STREAM

@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeAlias
 from kvstore.errors import ProtocolError
 
 MAGIC = b"gradkv"
-VERSION = 1
+VERSION = 2
 MAX_SEGMENT = 256 << 10
 _HELLO = struct.Struct("!6sB16sI?64s")
 _SIGNATURE_BYTES = 32
@@ -88,19 +88,21 @@ class Ack(NamedTuple):
 
     All segments before `consumed` were passed on, and those in `received` have arrived since the last `Ack`.
     `connections`: how many its sender wants the stream to have.
+    `share`: the bytes per second that its receiver may send; 0 for no limit.
     """
 
     consumed: int
     connections: int
     received: tuple[int, ...] = ()
+    share: int = 0
 
     def encode(self) -> bytes:
-        payload = struct.pack(f"!{1 + len(self.received)}Q", self.connections, *self.received)
+        payload = struct.pack(f"!{2 + len(self.received)}Q", self.connections, self.share, *self.received)
         return _HEADER.pack(_ACK, self.consumed, len(payload)) + payload
 
 
 Frame: TypeAlias = Segment | Ack
-MAX_RECEIVED = MAX_SEGMENT // 8 - 1
+MAX_RECEIVED = MAX_SEGMENT // 8 - 2
 """The most segments that one `Ack` can list."""
 
 
@@ -117,14 +119,14 @@ class FrameReader:
         frames: list[Frame] = []
         while (end := start + _HEADER.size) <= len(buffer):
             kind, number, length = _HEADER.unpack_from(buffer, start)
-            is_ack = kind == _ACK and length >= 8 and length % 8 == 0
+            is_ack = kind == _ACK and length >= 16 and length % 8 == 0
             if length > MAX_SEGMENT or not (kind == _SEGMENT or is_ack):
                 raise ProtocolError(f"a frame of kind {kind} with {length} bytes is not part of the tunnel's protocol")
             if (end := end + length) > len(buffer):
                 break
             if is_ack:
-                connections, *received = struct.unpack_from(f"!{length // 8}Q", buffer, end - length)
-                frames.append(Ack(number, connections, tuple(received)))
+                connections, share, *received = struct.unpack_from(f"!{length // 8}Q", buffer, end - length)
+                frames.append(Ack(number, connections, tuple(received), share))
             else:
                 frames.append(Segment(number, buffer[end - length : end]))
             start = end

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import select
 import socket
 import time
 from collections import deque
@@ -14,7 +15,7 @@ from kvstore.network.tunnel.protocol import MAX_SEGMENT, FrameReader
 from kvstore.network.tunnel.stream import Stream
 
 TICK = 0.05
-_ACK_EVERY = 0.005
+_PACE_EVERY = 0.01
 _LOCAL_BUFFER = 256 << 10
 """A small receive buffer lets the local process see that a slow link is making progress."""
 _MOST_BATCHED = 32 << 10
@@ -36,7 +37,14 @@ class Connection:
         self.unwritten = b""
         self.has_room = True
         self.is_watched = False
+        self.segment_sent_at = 0.0
         self._options: dict[int, int] = {}
+        self._poll = select.poll()
+        self._poll.register(tcp, select.POLLOUT)
+
+    def is_writable(self) -> bool:
+        """Ask the kernel now, which costs much less than to be called by the event loop."""
+        return bool(self._poll.poll(0))
 
     def limit_unsent(self, size: int) -> None:
         """Have room only when little of a segment of this size is unsent: a slow connection must not hoard them."""
@@ -67,6 +75,7 @@ class Pump:
         """The data connections that have room, longest waiting first."""
         self._data_connections: set[Connection] = set()
         self._ack_timer: asyncio.TimerHandle | None = None
+        self._pace_timer: asyncio.TimerHandle | None = None
         self._acked_at = 0.0
         self._tick_timer = self._loop.call_later(until_tick(), self._tick)
         _configure(local)
@@ -110,8 +119,10 @@ class Pump:
             self.close()
             return
         if stream.heartbeat_due(now):
-            for connection in [connection for connection in stream.connections if not connection.unwritten]:
-                self._write(connection, stream.ack().encode())
+            for connection in list(stream.connections):
+                is_quiet = now - connection.segment_sent_at > stream.heartbeat / 2
+                if not connection.unwritten and (is_quiet or connection is stream.ack_connection()):
+                    self._write(connection, stream.ack().encode())
         self._choose_connections()
 
     # --- from the local socket to the link ------------------------------------------------------------------------
@@ -119,7 +130,8 @@ class Pump:
     def _choose_connections(self) -> None:
         chosen = self.stream.data_connections()
         self._data_connections = set(chosen)
-        self._idle = deque(connection for connection in chosen if connection.has_room)
+        in_turn = dict.fromkeys([*self._idle, *chosen])
+        self._idle = deque(one for one in in_turn if one.has_room and one in self._data_connections)
         self._send()
 
     def _send(self) -> None:
@@ -128,19 +140,36 @@ class Pump:
         while self._idle:
             if resent := sender.resend(self._idle, now):
                 connection, segment = resent
+            elif self._local_is_empty or self._waits_for_pacer(now):
+                return
             elif (size := self.stream.segment_size()) and (data := self._read_local(size)) is not None:
                 connection = self._idle[0]
                 segment = sender.send(data, connection, now)
                 connection.limit_unsent(size)
             else:
                 return
-            self._watch_for_room(connection)
+            self._idle.remove(connection)
+            connection.segment_sent_at = now
             self._write(connection, segment.encode())
+            if connection not in self._data_connections:  # it has broken
+                continue
+            if sender.pacer.is_active and connection.has_room and connection.is_writable():
+                self._idle.append(connection)
+            else:
+                self._watch_for_room(connection)
+
+    def _waits_for_pacer(self, now: float) -> bool:
+        sender = self.stream.sender
+        if sender.pacer.ready_at > now and self._pace_timer is None:
+            self._pace_timer = self._loop.call_later(until_tick(_PACE_EVERY), self._resume)
+        return not sender.pacer.allows(sender.bytes_in_flight, now)
+
+    def _resume(self) -> None:
+        self._pace_timer = None
+        self._send()
 
     def _read_local(self, size: int) -> bytes | None:
         """Return None if nothing is there now, and no bytes at the end."""
-        if self._local_is_empty:
-            return None
         try:
             return self._local.recv(size)
         except BlockingIOError:
@@ -229,7 +258,7 @@ class Pump:
             except OSError:  # the local process has closed its end, which `_read_local` tells the peer
                 self._undelivered = memoryview(b"")
         if self._ack_timer is None:
-            self._ack_timer = self._loop.call_at(self._acked_at + _ACK_EVERY, self._send_ack)
+            self._ack_timer = self._loop.call_at(self._acked_at + self.stream.ack_interval, self._send_ack)
 
     def _local_writable(self) -> None:
         self._loop.remove_writer(self._local.fileno())

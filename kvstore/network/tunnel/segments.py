@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from kvstore.errors import ProtocolError
 from kvstore.network.bandwidth import Departure, LinkEstimate
+from kvstore.network.tunnel.pacer import Pacer
 from kvstore.network.tunnel.protocol import MAX_RECEIVED, MAX_SEGMENT, Ack, Segment
 
 WINDOW = 64 << 20
@@ -17,6 +18,7 @@ _OVERHEAD = 256
 """Bytes of the window that each segment takes beyond its data, which bounds the number of tiny ones."""
 _LEAST_OVERDUE = 0.2
 """Seconds before which no segment is sent again, so that a busy peer causes no duplicates."""
+_TAIL = 2
 
 C = TypeVar("C", bound=Hashable)
 """A connection."""
@@ -38,7 +40,9 @@ class Sender:
 
     def __init__(self) -> None:
         self.link = LinkEstimate()
+        self.pacer = Pacer()
         self.bytes_in_flight = 0
+        self.acknowledged_bytes = 0
         self.ended = False
         self.progressed_at = 0.0
         """When a segment was last acknowledged."""
@@ -47,6 +51,7 @@ class Sender:
         self._consumed = 0
         self._unconsumed: deque[int] = deque()  # what each later segment takes of the window
         self._window_used = 0
+        self._overtaken_before = 0.0  # when the latest segment that has arrived was sent
         self._delay = 1.0  # the smoothed seconds from sending a segment to its acknowledgement
 
     @property
@@ -67,6 +72,7 @@ class Sender:
         self._unconsumed.append(len(data) + _OVERHEAD)
         self._window_used += len(data) + _OVERHEAD
         self.bytes_in_flight += len(data)
+        self.pacer.sent(len(data), now)
         self.ended = not data
         return segment
 
@@ -88,10 +94,13 @@ class Sender:
         for number in (*ack.received, *range(self._consumed, ack.consumed)):
             if flight := self._flights.pop(number, None):
                 self.bytes_in_flight -= len(flight.segment.data)
+                self.acknowledged_bytes += len(flight.segment.data)
                 self.progressed_at = now
                 self.link.deliver(flight.departure, len(flight.segment.data), now)
                 if flight.attempts == 1:
                     self._delay += (now - flight.sent_at - self._delay) / 8
+                    self.pacer.acknowledged(len(flight.segment.data), flight.sent_at, now)
+                    self._overtaken_before = max(self._overtaken_before, flight.sent_at)
         while self._consumed < ack.consumed:
             self._consumed += 1
             self._window_used -= self._unconsumed.popleft()
@@ -102,9 +111,15 @@ class Sender:
                 self._mark_lost(flight)
 
     def find_overdue(self, now: float) -> None:
-        """Give late segments to other connections: one that waits for a retransmission timeout stalls the stream."""
-        allowed = max(2.5 * self._delay, _LEAST_OVERDUE)
+        """Give late segments to other connections: one that waits for a retransmission timeout stalls the stream.
+
+        Paced segments all take about the same time. So one is late much sooner if others have overtaken it, or if it
+        is one of the last.
+        """
         for flight in self._flights.values():
+            is_left_behind = flight.sent_at < self._overtaken_before or len(self._flights) <= _TAIL
+            patience = 1.3 if is_left_behind and self.pacer.is_active else 2.5
+            allowed = max(patience * self._delay, _LEAST_OVERDUE)
             if flight.connection is not None and now - flight.sent_at > allowed * flight.attempts:
                 self._mark_lost(flight)
 
@@ -118,6 +133,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.consumed = 0
+        self.received_bytes = 0
         self.ended = False
         self._segments: dict[int, bytes] = {}
         self._window_used = 0
@@ -137,6 +153,7 @@ class Receiver:
         if self._window_used > WINDOW + MAX_SEGMENT + _OVERHEAD:
             raise ProtocolError(f"the peer sent more than the window of {WINDOW} bytes")
         self._segments[segment.number] = segment.data
+        self.received_bytes += len(segment.data)
 
     def consume(self) -> bytes | None:
         """Return the next segment's data, which is empty at the stream's end; None if it has not arrived."""

@@ -24,6 +24,12 @@ _LEAST_DELAY = 0.025
 """Seconds of data that may be in flight on any link, since acknowledgements are batched and processes are busy."""
 _MIN_IN_FLIGHT = 128 << 10
 _HEARTBEAT = 1.0
+_PACED_SECONDS = 0.025
+"""The most seconds of its share that a segment takes, since those of all streams may reach the link together."""
+_PACED_BYTES = 2800, 11200
+"""Two to eight packets. Each segment costs CPU time, and a longer one would often exceed TCP's window."""
+_ACK_EVERY = 0.005, 0.015
+"""The least and the most seconds between two acknowledgements of a transfer."""
 
 
 class Stream(Generic[C]):
@@ -35,6 +41,9 @@ class Stream(Generic[C]):
         self.connections: dict[C, float] = {}
         """When each connection last received bytes, oldest connection first."""
         self.uses_bbr = False
+        self.peer_share = 0
+        """The share of a gateway's link that it gives the dialer, as in `Ack`."""
+        self.is_gateway = False
         self._timeout = timeout
         self._last_seen = self._ticked_at = self._beat_at = now
         self._peer_needs = 1
@@ -44,6 +53,11 @@ class Stream(Generic[C]):
         """The number of connections that this end needs to fill the link."""
         link, most = self.sender.link, _BBR_CONNECTIONS if self.uses_bbr else MAX_CONNECTIONS
         return min(1 + link.bandwidth_delay() // _CONNECTION_WINDOW, most) if link.is_far else 1
+
+    @property
+    def ack_interval(self) -> float:
+        least, most = _ACK_EVERY
+        return min(max(self.sender.link.round_trip / 10, least), most) if self.sender.link.is_far else least
 
     @property
     def is_finished(self) -> bool:
@@ -82,7 +96,11 @@ class Stream(Generic[C]):
         product = self.sender.link.bandwidth_delay(_LEAST_DELAY)
         if not self.sender.has_room or self.sender.bytes_in_flight >= 3 * product + _MIN_IN_FLIGHT:
             return 0
-        return min(max(product // (4 * self.needs), _MIN_SEGMENT), MAX_SEGMENT)
+        least = _MIN_SEGMENT
+        if self.sender.pacer.is_active:
+            shortest, longest = _PACED_BYTES
+            least = min(max(int(self.sender.pacer.rate * _PACED_SECONDS), shortest), longest)
+        return min(max(product // (4 * self.needs), least), MAX_SEGMENT)
 
     def hear(self, connection: C, now: float) -> None:
         """Note that a connection is new or has received bytes."""
@@ -98,13 +116,15 @@ class Stream(Generic[C]):
             self.receiver.receive(frame)
         else:
             self._peer_needs = min(frame.connections, MAX_CONNECTIONS)
+            if not self.is_gateway:
+                self.sender.pacer.share = frame.share
             self.sender.acknowledge(frame, now)
 
     def ack(self) -> Ack:
-        return Ack(self.receiver.consumed, self.needs, self.receiver.take_received())
+        return Ack(self.receiver.consumed, self.needs, self.receiver.take_received(), self.peer_share)
 
     def heartbeat_due(self, now: float) -> bool:
-        """Whether to send an `ack` on every connection, which also keeps the mappings of NAT routers."""
+        """Whether to send an `ack` on every quiet connection, which also keeps the mappings of NAT routers."""
         if due := now - self._beat_at >= self.heartbeat:
             self._beat_at = now
         return due
