@@ -98,7 +98,7 @@ class Rounds:
         rounds = {push.key: push.round for push in pushes}
         parts = sum(push.parts for push in pushes) + sum(pulled.parts for pulled in destinations)
         operation = self._begin("pushpull" if destinations else "push", rounds, parts, finish)
-        batches = push_parts(pushes, destinations, priority, self._trace)
+        batches = push_parts(pushes, destinations, priority, self._trace, starts_small=is_local_steps)
         self._begun = _BegunPush(rounds, priority)
         if in_background:
             for key, number in rounds.items():  # `batches` would count it only when the thread runs

@@ -158,25 +158,27 @@ def push_parts(
     destinations: Sequence[Destination] | None,
     priority: int,
     trace: Trace | None = None,
+    starts_small: bool = False,
 ) -> Iterator[list[Part]]:
     """Encode gradients, and request the new values where `destinations` are given; yields batches of parts.
 
     Counts a round for each key first. If a codec fails, the chunks that it encoded before are still sent, because
-    residuals and the state of codecs count them as sent.
+    residuals and the state of codecs count them as sent. With `starts_small`, batches double up to their full size, so
+    that the link does not wait for the first.
     """
     for push in pushes:
         push.key.round = push.round
     batch: list[Part] = []
-    batch_bytes = 0
+    batch_bytes, limit = 0, BATCH_BYTES // 4 if starts_small else BATCH_BYTES
     try:
         for push, destination in itertools.zip_longest(pushes, destinations or ()):
             push.key.counters.pushes += 1
             for parts, size in push.produce(destination, priority, trace):
                 batch += parts
                 batch_bytes += size
-                if batch_bytes >= BATCH_BYTES:
+                if batch_bytes >= limit:
                     yield batch
-                    batch, batch_bytes = [], 0
+                    batch, batch_bytes, limit = [], 0, min(2 * limit, BATCH_BYTES)
     except GeneratorExit:  # the consumer of the batches has failed
         raise
     except BaseException:

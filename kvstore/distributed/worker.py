@@ -17,7 +17,9 @@ from kvstore.distributed.operation import Operation, Part, Push
 from kvstore.distributed.session.session import Session
 from kvstore.errors import KVStoreError, PeerLostError
 from kvstore.network.addresses import scheduler_endpoint
+from kvstore.network.bandwidth import FAR
 from kvstore.network.messages import AnnounceSnapshot, Failed, Gone, Message, Progress, Start, WriteSnapshot
+from kvstore.network.packed import PackedTransport
 from kvstore.network.shared import SharedTransport
 from kvstore.network.transport import Transport
 from kvstore.network.zmq import ZmqTransport
@@ -139,6 +141,7 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
             config, Role.WORKER, wanted_rank=config.worker_id, pid=os.getpid(), host=socket.gethostname(),
             scheduler=scheduler_endpoint(config),
         )  # fmt: skip
+        self._far_servers: set[str] = set()
         self._single_connection: set[str] = set()
         self.trace = Trace(config.trace) if config.trace else None
         super().__init__(
@@ -170,16 +173,18 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
     def open(self) -> Transport:
         """Large frames go to servers on this host through shared memory; what a lost connection took is repeated."""
         self.network = ZmqTransport(self._config, watch=True)
-        return SharedTransport(self.network, self._config)
+        return SharedTransport(PackedTransport(self.network, self._far_servers), self._config)
 
     def check_links(self, network: ZmqTransport) -> None:
-        """Warn once per outage, and let a timeout name the address and the cause."""
+        """Note which servers are far. Warn once per outage, and let a timeout name the address and the cause."""
         super().check_links(network)
         member, session = self.state_machine.member, self.state_machine.session
         if session is None or member.state is not MemberState.ACTIVE:
             return
         for name in (SCHEDULER, *map(server_address, range(len(member.servers)))):
             link = network.link(name)
+            if name != SCHEDULER and link.connected:
+                self._note_distance(session, name, is_far=link.round_trip >= FAR)
             if session.note_link(name, "" if link.connected else link.problem):
                 log.warning("%s cannot reach %s at %s; retrying", member.name, name, link.problem)
             elif link.connected and link.problem and name not in self._single_connection:
@@ -189,3 +194,10 @@ class WorkerThread(StateMachineThread[WorkerStateMachine]):
                     "Open that port, or choose an open one with KVSTORE_GATEWAY_PORT on that server",
                     member.name, name, link.problem,
                 )  # fmt: skip
+
+    def _note_distance(self, session: Session, server: str, is_far: bool) -> None:
+        session.note_distance(server, is_far)
+        if is_far:
+            self._far_servers.add(server)
+        else:
+            self._far_servers.discard(server)

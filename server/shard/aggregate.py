@@ -90,6 +90,8 @@ class Aggregate(Attendance):
         if (indices := codec.sent_indices(opened)) is not None:
             self._sent_indices[context.rank] = indices
         self.ranks.add(push.context.rank)
+        if len(self._held) < TOGETHER and not isinstance(codec, NoneCodec):
+            return
         ready: list[Encoded] = []
         for rank in (rank for rank in itertools.count(self._next) if rank not in self._empty):
             if (held := self._held.get(rank)) is None or held.codec.linear or held.codec.accumulates:

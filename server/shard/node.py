@@ -25,6 +25,7 @@ from kvstore.errors import ConfigError, KVStoreError, ServerError
 from kvstore.network import messages
 from kvstore.network.addresses import advertise, bind_endpoints, is_loopback, scheduler_endpoint, split_tcp
 from kvstore.network.messages import Gone, Message, SetCompression, TakeSnapshot, WriteSnapshot
+from kvstore.network.packed import PackedTransport
 from kvstore.network.report import Report
 from kvstore.network.security import why_refused
 from kvstore.network.shared import SharedTransport
@@ -227,7 +228,7 @@ def run_server(
     import_modules(imports)
     trace = Trace(config.trace) if config.trace else None
     network = ZmqTransport(config)
-    transport = SharedTransport(network, config)
+    transport = SharedTransport(PackedTransport(network), config)
     compiler, writer = ThreadPoolExecutor(1, "kernels"), ThreadPoolExecutor(1, "snapshots")
     grace = GracePeriod(config.signal_grace, "a server")
     with caught_signals(transport.wake) as caught:

@@ -29,6 +29,13 @@ CREDIT_GAIN = 4
 """The credit in bandwidth-delay products. It must exceed what TCP has in flight, or the rate could never rise."""
 PULL_BATCH = 4
 """One pull request may ask for this many times `message_bytes`: the request is small, and servers split the answer."""
+FAR_MESSAGES = 64
+"""On a far link, the pushes of a `pushpull` are cut into about this many messages. No result returns before the first
+message has arrived whole, so the link's other direction is idle for that long."""
+LEAST_FAR_MESSAGE = 4 << 10
+"""Bytes that such a message has at least, so that its header and its acknowledgement cost little."""
+FAR_PULL_CREDIT = 4
+"""On a far link, pulls have this many times the credit: one that waits for credit is sent behind all queued pushes."""
 PAUSE = 0.2
 """Least seconds between two reconnections: a peer that refuses our messages closes each new connection too."""
 
@@ -50,13 +57,16 @@ class _Window(Generic[P]):
         self._order += 1
         heapq.heappush(self.queue, (-part.priority, self._order, part))
 
-    def batch(self, credit: int, message_bytes: int) -> list[P]:
+    def batch(self, credit: int, message_bytes: int, is_far: bool = False) -> list[P]:
         """Take the next parts that fit one message and the credit; an oversized part goes alone."""
         parts: list[P] = []
         size = 0
         while self.queue and len(parts) < MAX_ENTRIES:
             part = self.queue[0][2]
             if parts and size + part.size > message_bytes:
+                break
+            chunks = part.operation.all_parts / 2  # each has a push and a pull
+            if is_far and size >= LEAST_FAR_MESSAGE and len(parts) >= chunks / FAR_MESSAGES:
                 break
             if self.bytes + size + part.size > credit and (parts or self.flights):
                 break
@@ -128,6 +138,7 @@ class Lane:
         self.link_problem = ""
         """The peer's address and why there is no connection to it, if there is none."""
         self.disconnected = False
+        self.is_far = False
         self.notified_at = -math.inf
         """When the peer last said that it keeps waiting, because a transfer in the job makes progress."""
         self.requests: dict[int, Request] = {}
@@ -160,16 +171,25 @@ class Lane:
 
     def pump(self, now: float) -> list[Action]:
         """Send what the credits allow, small chunks fused into messages of up to `message_bytes`."""
-        message_bytes = self._config.message_bytes
         actions: list[Action] = []
         if self.disconnected and now - self._reconnected_at >= PAUSE:
             self.disconnected, self._reconnected_at = False, now
             actions += [Reconnect(self.address), *self.repeat(now)]
-        while pushes := self._pushes.batch(self._credit(self._pushes.link), message_bytes):
+        if self.is_far:  # the server can then answer each chunk at once, while later pushes are still arriving
+            return actions + self._send_pulls(now) + self._send_pushes(now)
+        return actions + self._send_pushes(now) + self._send_pulls(now)
+
+    def _send_pushes(self, now: float) -> list[Action]:
+        actions: list[Action] = []
+        while pushes := self._pushes.batch(self._credit(self._pushes.link), self._config.message_bytes, self.is_far):
             sequence = next(self._numbers)
             self._pushes.launch(sequence, pushes, now)
             actions.append(self._push_message(sequence, pushes))
-        while pulls := self._pulls.batch(self._pull_credit(), message_bytes * PULL_BATCH):
+        return actions
+
+    def _send_pulls(self, now: float) -> list[Action]:
+        actions: list[Action] = []
+        while pulls := self._pulls.batch(self._pull_credit(), self._config.message_bytes * PULL_BATCH):
             sequence = next(self._numbers)
             self._pulls.launch(sequence, pulls, now)
             for part in pulls:
@@ -185,6 +205,8 @@ class Lane:
 
     def _pull_credit(self) -> int:
         factor = self._pulls.queue[0][2].receiver.credit if self._pulls.queue else 1
+        if self.is_far and self._config.credit_bytes == DEFAULT_CREDIT:
+            factor *= FAR_PULL_CREDIT
         return self._credit(self._pulls.link, factor) * self._stretched
 
     def stretch(self) -> None:

@@ -219,6 +219,9 @@ class Session:
         lane.link_problem = problem
         return is_news
 
+    def note_distance(self, to: str, is_far: bool) -> None:
+        self._lanes[to].is_far = is_far
+
     def fail(self, operation: Operation, error: KVStoreError) -> None:
         """End an operation; its pulls and requests are forgotten at the next tick, its pushes are still delivered."""
         operation.fail(error)
