@@ -6,6 +6,7 @@ are not known by name come in by `__array_interface__`, `__array__`, `__cuda_arr
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -56,6 +57,8 @@ class Template:
 
 def is_array(value: object) -> bool:
     """Is this an array of some library, rather than a number or a list?"""
+    if type(value) is np.ndarray or _is_plain_tensor(value):
+        return True
     if isinstance(value, np.generic | int | float | list | tuple):
         return False
     return isinstance(value, np.ndarray) or any(hasattr(value, name) for name in _PROTOCOLS) or _is_sparse(value)
@@ -139,6 +142,8 @@ def _mismatch(template: Template, found: Template, key: Key, what: str, advice: 
 
 def check_writable(out: Any, key: Key) -> Template:
     """Describe an array that is to be written into. Raises ArrayError if it is read-only, immutable or no array."""
+    if _is_plain_tensor(out) and out.is_contiguous() and not out.is_neg():
+        return describe(out, key)
     if not is_array(out):
         raise ArrayError(f"out for key {key!r} is a {type(out).__name__}, not a writable array", key=key)
     if _is_sparse(out) and not isinstance(out, np.ndarray):
@@ -237,9 +242,8 @@ def sum_in_order(arrays: Sequence[Any], dtype: DType) -> Any:
 
 def current(flat: Any) -> AbstractContextManager[object]:
     """Make the device of a CuPy array the current one, as its kernels need; nothing for anything else."""
-    return (
-        flat.device if type(flat) is not np.ndarray and is_array(flat) and _kind(flat, "") == "cupy" else nullcontext()
-    )
+    is_cupy = flat is not None and is_array(flat) and _kind(flat, "") == "cupy"
+    return flat.device if is_cupy else nullcontext()
 
 
 def steps_on(flat: Any, steps: Iterator[_Item]) -> Iterator[_Item]:
@@ -261,6 +265,8 @@ def encoder_state(encoder: KeyEncoder) -> dict[str, NDArray]:
 def _kind(array: Any, key: Key) -> str:
     if type(array) is np.ndarray:  # asked several times for each key of each call
         return "numpy"
+    if _is_plain_tensor(array):
+        return "torch"
     if isinstance(array, int | float | list | tuple) and not isinstance(array, np.generic):
         return "python"
     if _is_sparse(array):
@@ -282,6 +288,12 @@ def _kind(array: Any, key: Key) -> str:
     else:
         advice = "pass a NumPy, CuPy, torch or jax array, or a list of numbers"
     raise ArrayError(f"the value for key {key!r} is a {type(array).__name__}, not an array: {advice}", key=key)
+
+
+def _is_plain_tensor(value: Any) -> bool:
+    """Whether it is a dense `torch.Tensor` of no subclass. It spares a model's many tensors the slower checks."""
+    torch: Any = sys.modules.get("torch")
+    return type(value) is getattr(torch, "Tensor", None) and value.layout is torch.strided
 
 
 def _is_sparse(value: Any) -> bool:

@@ -30,7 +30,7 @@ def stats_of(keys: Iterable[tuple[Key, Counters, Sequence[SentShare]]]) -> dict[
     total: dict[str, Any] = asdict(Counters())
     shares: list[SentShare] = []
     for key, counters, sent in keys:
-        row = asdict(counters)
+        row = vars(counters).copy()  # `asdict` is far slower
         for name, count in row.items():
             total[name] += count
         by_key[key] = row | {"sent_share": share_of(sent)}
