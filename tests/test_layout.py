@@ -36,6 +36,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
         "kvstore/local_steps/device.py",
         "kvstore/launchers/torchrun.py",
         "kvstore/values/arrays.py",
+        "kvstore/values/buckets.py",
     ),
     "jax": ("bindings/", "kvstore/values/arrays.py"),
     "ray": ("bindings/",),

@@ -215,17 +215,7 @@ def _storable(array: Array, key: Key) -> Array:
     return array if isinstance(array, Streamed) else np.require(array, dtype, ["C"])
 
 
-def safetensors_frames(tensors: Mapping[str, Array], metadata: dict[str, str]) -> dict[str | None, Frame]:
-    """Return the bytes of a safetensors file in their order: the header under None, then views of the tensors.
-
-    `safetensors` would copy them, and let no other thread run until it is done, which may be many seconds.
-    """
-    header, ordered = _layout(tensors, metadata)
-    frames: dict[str | None, Frame] = {None: header}
-    return frames | {name: array.reshape(-1).view(np.uint8).data for name, array in ordered}
-
-
-def _layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -> tuple[bytes, list[tuple[str, Array]]]:
+def safetensors_layout(tensors: Mapping[str, Array], metadata: dict[str, str]) -> tuple[bytes, list[tuple[str, Array]]]:
     """Return the header of a safetensors file, and the tensors in the order in which they follow it."""
     header: dict[str, Any] = {"__metadata__": metadata}
     end = 0
@@ -246,7 +236,7 @@ def _pieces(array: Array | Streamed) -> Iterator[Frame]:
 
 
 def _write(file: BinaryIO, tensors: dict[str, Array], metadata: dict[str, str], pause_budget: float = 0.0) -> None:
-    header, ordered = _layout(tensors, metadata)
+    header, ordered = safetensors_layout(tensors, metadata)
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     for data in itertools.chain([header], *(_pieces(array) for _, array in ordered)):
         began = time.perf_counter()

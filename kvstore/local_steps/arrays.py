@@ -1,9 +1,9 @@
-"""Validates and writes the user's arrays, and creates the host copy of the global weights."""
+"""Validates, reads and writes the user's arrays, and creates the host copy of the global weights."""
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
@@ -23,6 +23,7 @@ from kvstore.values.arrays import (
     host_view,
     is_immutable,
     like,
+    torch_tensor,
     write_into,
 )
 from kvstore.values.dtypes import NDArray, as_bytes_view, is_float
@@ -60,15 +61,46 @@ def validate(arrays: Mapping[Any, Any], expected: Mapping[Key, NDArray], *, subs
     return named
 
 
+def read(named: Mapping[Key, Any]) -> Iterator[tuple[Key, NDArray]]:
+    """Yield the `host_view` of each array, in any order. Tensors on a device are copied in buckets, when needed."""
+    on_device = {key: array for key, array in named.items() if _is_device_tensor(array)}
+    yield from ((key, host_view(array, key)) for key, array in named.items() if key not in on_device)
+    if on_device:
+        from kvstore.values.buckets import on_host  # imports PyTorch
+
+        yield from ((key, host_view(tensor, key)) for key, tensor in on_host(on_device.items()))
+
+
 def write(arrays: Mapping[Any, Any], values: Iterable[tuple[Key, NDArray]]) -> Mapping[Any, Any]:
     """Write the values into `arrays` and return it, or return new arrays where they are immutable."""
-    named, replaced = dict(single_values(arrays, None, "LocalSteps")), False
-    for key, value in values:
+    named = dict(single_values(arrays, None, "LocalSteps"))
+    replaced: dict[Key, Any] = {}
+
+    def write_one(key: Key, value: NDArray) -> None:
         if is_immutable(named[key]):
-            named[key], replaced = like(describe(named[key], key), value), True
+            replaced[key] = like(describe(named[key], key), value)
         else:
             write_into(named[key], value, key, copy=copy_past_caches)
-    return cast(Mapping[Any, Any], mirrored(arrays, list(named.values()))) if replaced else arrays
+
+    def uploads() -> Iterator[tuple[Any, Any]]:
+        for key, value in values:
+            if _is_device_tensor(named[key]):
+                yield named[key].detach(), torch_tensor(host_view(value, key).reshape(named[key].shape))
+            else:
+                write_one(key, value)
+
+    if any(map(_is_device_tensor, named.values())):
+        from kvstore.values.buckets import copy_all  # imports PyTorch
+
+        copy_all(uploads())
+    else:
+        for key, value in values:
+            write_one(key, value)
+    return cast(Mapping[Any, Any], mirrored(arrays, list((named | replaced).values()))) if replaced else arrays
+
+
+def _is_device_tensor(array: Any) -> bool:
+    return is_tensor(array) and not (array.is_cpu or array.is_meta)
 
 
 def broadcast(kv: KVStore, named: Mapping[Key, Any]) -> dict[Key, NDArray]:

@@ -23,6 +23,7 @@ import numpy as np
 from kvstore.compression.codec import CHUNK_ELEMENTS
 from kvstore.compression.kernels.choose import kernels_for
 from kvstore.errors import KVStoreError, NonFiniteError, is_aborted
+from kvstore.local_steps.arrays import read
 from kvstore.local_steps.external_updates import UpdateDetector, distance, override_tolerances, warn_if_overridden
 from kvstore.local_steps.round import Round
 from kvstore.local_steps.schedule import Schedule
@@ -75,8 +76,8 @@ class Fragment:
         return self._schedule.last_start(self.index, steps)
 
     def observe_first_step(self, weights: Mapping[Key, Any]) -> None:
-        origins = {key: host_view(self._origin(key), key) for key in self.global_weights}
-        norms = (distance(origin, host_view(weights[key], key)) for key, origin in origins.items())
+        origins = dict(read({key: self._origin(key) for key in self.global_weights}))
+        norms = (distance(origins[key], current) for key, current in read({key: weights[key] for key in origins}))
         self._detector.first_step_norm = math.hypot(*norms)
 
     def start_round(self, weights: Mapping[Key, Any], steps: int, frozen: Container[Key], *, borrow: bool) -> None:
@@ -86,9 +87,8 @@ class Fragment:
         its `copy_borrowed` first. Otherwise it takes a snapshot, which the store encodes in the background.
         """
         on_device = self._on_device(weights, self.global_weights)
-        sent = {
-            key: on_device[key] if key in on_device else host_view(weights[key], key) for key in self.global_weights
-        }
+        on_host = dict(read({key: weights[key] for key in self.global_weights if key not in on_device}))
+        sent = {key: on_device[key] if key in on_device else on_host[key] for key in self.global_weights}
         round = Round(sent, borrowed=True)
         if not borrow:
             round.take_snapshot(self._spare)
@@ -181,17 +181,14 @@ class Fragment:
         if self._device is not None and on_device:
             global_weights = self._device.global_weights(self.global_weights, on_device)
             self._device.apply(on_device, global_weights, None if round.borrowed else round.sent)
-        for key in keys:
-            if key in on_device:
-                continue
-            if round.borrowed:  # training has not continued, so there is no progress
-                yield key, self.global_weights[key]
-            else:
-                current = host_view(weights[key], key)  # their own memory where possible, which saves a copy
-                if is_immutable(weights[key]):
-                    current = current.copy()
-                kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), self.global_weights[key])
-                yield key, current
+        others = {key: weights[key] for key in keys if key not in on_device}
+        if round.borrowed:  # training has not continued, so there is no progress
+            yield from ((key, self.global_weights[key]) for key in others)
+            return
+        for key, view in read(others):  # their own memory where possible, which saves a copy
+            current = view.copy() if is_immutable(weights[key]) else view
+            kernels_for("outer", current).rebase(current, host_view(round.sent[key], key), self.global_weights[key])
+            yield key, current
 
     def end_round(self) -> None:
         if self.pending is not None and self.pending.is_reusable:
@@ -231,7 +228,7 @@ class Fragment:
         if round is None:
             return {}, updates
         round.is_reusable = False  # the caller may keep it
-        return {key: host_view(array, key) for key, array in round.sent.items()}, updates
+        return round.sent | dict(read(round.sent)), updates
 
     def piggyback_states(self, aborted: bool) -> dict[str, Any]:
         """Return the piggybacks' states as `wait` will leave them, by name. No round may be in flight."""

@@ -11,14 +11,15 @@ from typing import Any
 
 import numpy as np
 
+from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.registry import UNSENT_PROGRESS
+from kvstore.local_steps.arrays import read
 from kvstore.local_steps.fragment import pull_targets
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.schedule import Schedule
 from kvstore.shared_types import Key
 from kvstore.store import KVStore
-from kvstore.values.arrays import host_view
-from kvstore.values.dtypes import NDArray
+from kvstore.values.dtypes import NDArray, accumulator
 
 
 class PeriodicSteps:
@@ -29,6 +30,8 @@ class PeriodicSteps:
         self.checkpoints = kv.checkpoints.steps
         self.checkpoints.take_over()
         self._has_finished = False
+        self._memory: dict[Key, ReusedMemory] = {}
+        """For the unsent progress."""
 
     def before_step(self) -> None:
         """Write the last copy as soon as it is complete."""
@@ -89,14 +92,14 @@ class PeriodicSteps:
         return with_unsent_progress(weights, saved) if may_differ else weights
 
     def _unsent_progress(self, weights: Mapping[Key, Any]) -> dict[str, NDArray]:
+        others = [fragment for fragment in self._fragments if fragment is not self._fragments.first]
+        pushed = dict(read({key: one.pushed_weights(key) for one in others for key in one.global_weights}))
+        self._memory = {key: self._memory.get(key) or ReusedMemory() for key in pushed}
         progress = {}
-        for fragment in self._fragments:
-            if fragment is self._fragments.first:
-                continue
-            for key in fragment.global_weights:
-                pushed = host_view(fragment.pushed_weights(key), key)
-                dtype = np.float64 if pushed.dtype == np.float64 else np.float32
-                progress[_name(key)] = np.asarray(host_view(weights[key], key).astype(dtype) - pushed.astype(dtype))
+        for key, current in read({key: weights[key] for key in pushed}):
+            dtype = accumulator(current.dtype)
+            out = self._memory[key].take(current.size * dtype.itemsize).view(dtype).reshape(current.shape)
+            progress[_name(key)] = np.subtract(current, pushed[key], out=out, dtype=dtype)
         return progress
 
 

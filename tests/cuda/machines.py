@@ -41,9 +41,9 @@ def under_torchrun(preloaded, program, folder, *arguments, machines=2, gpus=2, *
     return run_ranks([*preloaded, program, *arguments], folder, machines * gpus, variables=variables, **options)
 
 
-def under_launch(preloaded, program, *arguments, machines=2, gpus=2):
+def under_launch(preloaded, program, *arguments, machines=2, gpus=2, options=()):
     """A process group on each machine, as `gradkv launch -- torchrun` starts them. Return the job's output."""
-    options = ["-n", machines, "--gpus-per-worker", gpus]
+    options = ["-n", machines, "--gpus-per-worker", gpus, *options]
     variables = {"CUDA_VISIBLE_DEVICES": ",".join(visible_devices(machines, gpus)), "KVSTORE_JOIN_TIMEOUT": "200"}
     with Commands() as commands:
         commands.LIMIT = 300

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -27,15 +27,23 @@ class FrozenState:
     """
 
     def __init__(
-        self, modified: ModifiedFrozen, module: nn.Module | None, whole: Mapping[str, Tensor] | None = None
+        self,
+        modified: ModifiedFrozen,
+        module: nn.Module | None,
+        whole: Mapping[str, Tensor] | None = None,
+        prefetch: Callable[[list[str]], None] = lambda names: None,
     ) -> None:
-        """Record the initial values. `whole` has the tensors to read and write, if `modified` sees only shards."""
+        """Record the initial values. `whole` has the tensors to read and write, if `modified` sees only shards.
+
+        `prefetch` is told which of them are about to be read.
+        """
         self.modified = modified
         self.module = module
         self.notes: dict[str, Any] = {}
         self.loaded: set[str] = set()
         self._loaded_buffers: set[str] = set()
         self._tensors = modified.frozen if whole is None else whole
+        self._prefetch = prefetch
         modified.record(list(modified.frozen))
 
     def state_dict(self, search: bool = True) -> dict[str, Any]:
@@ -44,6 +52,7 @@ class FrozenState:
         names = modified.find() if search else [name for name in modified.frozen if name in modified.known]
         if not names:
             return {}
+        self._prefetch(names)
         tensors = [(name, as_stored(self._tensors[name])) for name in (*names, *self._buffers_beside(names))]
         return {"version": VERSION, "tensors": tensors, "notes": self.notes}
 

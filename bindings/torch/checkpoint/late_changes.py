@@ -11,7 +11,7 @@ import contextlib
 from kvstore.bindings.torch.checkpoint.frozen_state import FrozenState
 from kvstore.bindings.torch.checkpoint.registered import RegisteredState, is_scheduler, represented
 from kvstore.bindings.torch.checkpoint.serialize import serialize
-from kvstore.bindings.torch.edits import StepHooks, checksum
+from kvstore.bindings.torch.edits import StepHooks, checksums
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
 from kvstore.errors import KVStoreError, ParameterError
 from torch import Tensor
@@ -98,4 +98,4 @@ class LateChanges:
         modules = map(represented, self._state.untrained_modules().values())
         parameters = [tensor for module in modules for tensor in module.parameters()]
         readable = [tensor for tensor in parameters if has_elements(tensor) and type(as_stored(tensor)) is Tensor]
-        return [*self._frozen.modified.summary(), *map(checksum, readable)]
+        return [*self._frozen.modified.summary(), *checksums(readable)]

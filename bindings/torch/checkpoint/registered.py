@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import cached_property, partial
@@ -23,6 +24,7 @@ from kvstore.bindings.torch.model.parameters import (
     refused,
 )
 from kvstore.checkpoint.format import Checkpoint
+from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.checkpoint.registry import Entry
 from kvstore.checkpoint.steps import StepCheckpoints
 from kvstore.store import KVStore
@@ -50,8 +52,8 @@ class RegisteredState:
         """By the names of their entries."""
         self._bindings = _BINDINGS.setdefault(keys.store, WeakSet())
         self._warned = False
-        self._copies: dict[int, NDArray] = {}
-        """If `replicated`, the last serialized states by index, to reuse their memory."""
+        self._memory: dict[int, ReusedMemory] = defaultdict(ReusedMemory)
+        """For the periodic copies of `objects`, by index."""
         if replicated:  # no server holds the weights then
             self._bindings.add(parameters)
             self.add(NamedTensors(lambda: parameters.tensors, parameters.frozen))
@@ -232,10 +234,7 @@ class RegisteredState:
 
     def _serialize_periodic(self, index: int) -> NDArray:
         self._warn_of_forgotten_scheduler()
-        if not self._replicated:
-            return serialize(self.objects[index])
-        self._copies[index] = serialize(self.objects[index], self._copies.get(index))
-        return self._copies[index]
+        return serialize(self.objects[index], self._memory[index])
 
     def _warn_of_forgotten_scheduler(self) -> None:
         groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]

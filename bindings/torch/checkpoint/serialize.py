@@ -28,16 +28,19 @@ from safetensors.torch import load
 import torch
 from kvstore.bindings.torch.checkpoint.classes import find_class, is_traceable, name_of, safe_classes
 from kvstore.bindings.torch.checkpoint.paged import load_state_dict
+from kvstore.bindings.torch.checkpoint.tensor_bytes import safetensors_bytes
 from kvstore.bindings.torch.checkpoint.tensor_kinds import rebuild, take_apart
 from kvstore.bindings.torch.internals import local_part
 from kvstore.bindings.torch.model.parameters import (
+    STORED_DTYPES,
     as_stored,
     has_elements,
     is_sharded,
 )
-from kvstore.checkpoint.format import replaced, safetensors_frames
+from kvstore.checkpoint.format import replaced
+from kvstore.checkpoint.memory import ReusedMemory
 from kvstore.errors import CheckpointError, KVStoreError
-from kvstore.values.arrays import host_view
+from kvstore.values.arrays import describe, host_view
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -65,10 +68,10 @@ class StateDictWrapper:
         self.state_dict = lambda: state
 
 
-def serialize(value: Any, memory: NDArray | None = None) -> NDArray:
+def serialize(value: Any, memory: ReusedMemory | None = None) -> NDArray:
     """Return the bytes of a file with `value.state_dict()`, or with `value` itself if it has no such method.
 
-    Training waits for this, so tensors are copied only once. `memory`, an earlier result, is reused if large enough.
+    Training waits for this, so pass the same `memory` each time for an object that is serialized often.
     Raises CheckpointError if the state contains an unsupported type.
     """
     stateful = value if hasattr(value, "state_dict") else StateDictWrapper(lambda: value)
@@ -77,13 +80,8 @@ def serialize(value: Any, memory: NDArray | None = None) -> NDArray:
         settings = [{name: group[name] for name in group if name != "params"} for group in _scheduled_groups(stateful)]
         state = {"state": state, "settings": settings}
     plain = {"name": stored_name(stateful), "shapes": _shapes(stateful), **encoder.encode(state, "")}
-    frames = safetensors_frames(encoder.tensors, {"format": encoder.format, "plain": json.dumps(plain)})
-    pieces = [np.frombuffer(frame, np.uint8) for frame in frames.values()]
-    size = sum(map(len, pieces))
-    buffer = None if memory is None else memory.base
-    if buffer is None or buffer.size < size:
-        buffer = np.empty(size + 4096, np.uint8)  # spare room for reuse: the JSON header varies in length
-    return np.concatenate(pieces, out=buffer[:size])
+    metadata = {"format": encoder.format, "plain": json.dumps(plain)}
+    return safetensors_bytes(encoder.tensors, metadata, memory or ReusedMemory())
 
 
 def deserialize(data: NDArray | bytes | None, source: str = "the serialized state") -> Any:
@@ -158,17 +156,20 @@ def load_states(stateful: Any, path: str | PathLike[str]) -> None:
 class _Encoder:
     """Turns state into JSON data, and collects its `tensors`. `place` is the path of a value within the state."""
 
-    tensors: dict[str, NDArray] = field(default_factory=dict)
+    tensors: dict[str, NDArray | torch.Tensor] = field(default_factory=dict)
+    """Views of host memory, or tensors that are still on their device."""
     format: str = FORMAT
+    _plain: dict[int, tuple[torch.Tensor, str]] = field(default_factory=dict)
+    """By `id`, the plain tensors so far and their names. All parameters share bitsandbytes' quantization maps."""
 
     def encode(self, value: Any, place: str) -> Any:
         match value.item() if isinstance(value, np.generic) else value:
+            case torch.Tensor():
+                return self._tensor(value, place)
             case Enum() if name_of(type(value)) in safe_classes():
                 return self._tagged("enum member", self.encode([name_of(type(value)), value.value], place))
             case bool() | int() | float() | str() | None as plain:
                 return plain
-            case torch.Tensor():
-                return self._tensor(value, place)
             case list():
                 return [self.encode(item, f"{place}/{index}") for index, item in enumerate(value)]
             case torch.Size():
@@ -217,6 +218,13 @@ class _Encoder:
         return {tag: content}
 
     def _tensor(self, tensor: Any, place: str) -> dict[str, Any]:
+        if id(tensor) in self._plain:
+            _, first_name = self._plain[id(tensor)]
+            return {"tensor": self._add(self.tensors[first_name], place)}
+        if _is_plain(tensor):
+            name = self._add(tensor.detach(), place)
+            self._plain[id(tensor)] = tensor, name
+            return {"tensor": name}
         sharded = is_sharded(tensor)
         if sharded and is_traceable(local_part(tensor)):
             return self._tagged("tensor shard", [self._tensor(local_part(tensor), place), tensor.shape])
@@ -236,10 +244,19 @@ class _Encoder:
     def _add(self, array: Any, place: str) -> str:
         name = f"{place}#{len(self.tensors)}" if place in self.tensors else place  # keys 3 and "3" have one place
         try:
-            self.tensors[name] = host_view(array, place)
+            is_on_device = type(array) is torch.Tensor and not array.is_cpu and has_elements(array)
+            if is_on_device:
+                describe(array, place)  # checks the dtype
+            self.tensors[name] = array if is_on_device else host_view(array, place)
         except KVStoreError as error:
             raise CheckpointError(f"the state contains an array that cannot be saved: {error}") from error
         return name
+
+
+def _is_plain(tensor: torch.Tensor) -> bool:
+    """Whether a file takes its elements as they are, as it does for almost all tensors."""
+    is_dense = type(tensor) is torch.Tensor and has_elements(tensor) and not tensor.is_nested
+    return is_dense and tensor.dtype in STORED_DTYPES and not tensor.is_neg()
 
 
 def _unsupported(value: Any, place: str) -> CheckpointError:

@@ -14,8 +14,8 @@
 """
 
 from kvstore.bindings.torch.edits.detector import Edits, check_switch
-from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint, norms
+from kvstore.bindings.torch.edits.fingerprints import checksum, checksums, fingerprint, norms
 from kvstore.bindings.torch.edits.frozen import FrozenEdits
 from kvstore.bindings.torch.edits.hooks import StepHooks
 
-__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "checksum", "fingerprint", "norms"]
+__all__ = ["Edits", "FrozenEdits", "StepHooks", "check_switch", "checksum", "checksums", "fingerprint", "norms"]

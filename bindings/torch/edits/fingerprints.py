@@ -7,13 +7,14 @@ distance between two fingerprints estimates that between the tensors.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 import torch
 from kvstore.bindings.torch.model.parameters import as_stored
 from kvstore.compression.batched.transfers import host_like
 from kvstore.torch_internals import for_each
+from kvstore.values.buckets import on_host
 from torch import Tensor
 
 ROUNDING = 1e-6
@@ -28,9 +29,12 @@ def fingerprint(tensor: Tensor) -> Tensor:
     """Return a new 1-d tensor, in float32 or float64: a random projection of each block, or all of a small tensor."""
     flat = as_stored(tensor).reshape(-1)
     dtype = torch.float64 if flat.dtype == torch.float64 else torch.float32
-    if len(flat) <= 16 * BLOCK:
+    size = flat.numel()
+    if size <= 16 * BLOCK:
         return flat.to(dtype, copy=True)
-    whole, probe = len(flat) - len(flat) % BLOCK, _probe(dtype, flat.device)
+    whole, probe = size - size % BLOCK, _probe(dtype, flat.device)
+    if whole == size <= _CONVERTED * BLOCK:  # for an adapter, the slicing below takes longer than the product
+        return torch.mv(flat.view(-1, BLOCK).to(dtype), probe, out=probe.new_empty(size // BLOCK))
     blocks, rest = flat[:whole].view(-1, BLOCK), flat[whole:]
     result = probe.new_empty(len(blocks) + len(rest))
     for part, product in zip(blocks.split(_CONVERTED), result[: len(blocks)].split(_CONVERTED), strict=True):
@@ -42,7 +46,14 @@ def fingerprint(tensor: Tensor) -> Tensor:
 
 def checksum(tensor: Tensor) -> int:
     """Return a checksum of the fingerprint."""
-    return zlib.crc32(fingerprint(tensor).cpu().numpy().data)
+    return checksums([tensor])[0]
+
+
+def checksums(tensors: Iterable[Tensor]) -> list[int]:
+    """Return the `checksum` of each, with one wait for the device per bucket of fingerprints."""
+    fingerprints = on_host(enumerate(map(fingerprint, tensors)), pinned=True)
+    found = {index: zlib.crc32(values.numpy().data) for index, values in fingerprints}
+    return [found[index] for index in range(len(found))]
 
 
 def norms(tensors: Sequence[Tensor]) -> list[float]:

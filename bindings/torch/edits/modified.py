@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import torch
-from kvstore.bindings.torch.edits.fingerprints import checksum, fingerprint
+from kvstore.bindings.torch.edits.fingerprints import checksums, fingerprint
 from kvstore.bindings.torch.edits.frozen import is_plain_parameter, rounding_of
 from kvstore.bindings.torch.internals import version_of
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements
+from kvstore.values.buckets import on_host
 from torch import Tensor, nn
 
 
@@ -35,10 +36,8 @@ class ModifiedFrozen:
 
     def record(self, names: Iterable[str]) -> None:
         """Take the current values of these tensors as the initial ones."""
-        for name in names:
-            tensor = self.frozen[name]
-            if _is_readable(tensor):
-                self._initial[name] = _Initial(fingerprint(tensor).cpu(), tensor.dtype, tensor.device)
+        for name, current in self._fingerprints(name for name in names if _is_readable(self.frozen[name])):
+            self._initial[name] = _Initial(current, self.frozen[name].dtype, self.frozen[name].device)
 
     def add(self, names: Iterable[str]) -> None:
         """Count as modified what a checkpoint or another worker has set, so that the next checkpoint has it too."""
@@ -51,34 +50,26 @@ class ModifiedFrozen:
         """
         trained = list(self.trained())
         trained_ids, trained_shapes = set(map(id, trained)), {tensor.shape for tensor in trained}
-        found = []
-        for name, tensor in self.frozen.items():
-            if id(tensor) in trained_ids or not _is_readable(tensor):
+        untrained = {name: t for name, t in self.frozen.items() if id(t) not in trained_ids and _is_readable(t)}
+        unknown = [name for name, t in untrained.items() if name not in self.known and (exact or is_plain_parameter(t))]
+        differing = set()
+        for name, current in self._fingerprints(unknown):
+            tensor, initial = untrained[name], self._initial.get(name)
+            if initial is not None and _have_same_bytes(current, initial.fingerprint):
                 continue
-            if name in self.known:
-                found.append(name)
-            elif exact or is_plain_parameter(tensor):
-                current = fingerprint(tensor).cpu()
-                initial = self._initial.get(name)
-                if initial is not None and _have_same_bytes(current, initial.fingerprint):
-                    continue
-                if is_plain_parameter(tensor) and not _is_rounding(tensor, current, initial, trained_shapes):
-                    self.known.add(name)
-                if exact or name in self.known:
-                    found.append(name)
-        return found
+            differing.add(name)
+            if is_plain_parameter(tensor) and not _is_rounding(tensor, current, initial, trained_shapes):
+                self.known.add(name)
+        return [name for name in untrained if name in self.known or (exact and name in differing)]
 
     def summary(self) -> list[int]:
         """Return numbers that change when this process's parameters do. It reads only those that are `known`."""
-        numbers = []
-        for name, tensor in self.frozen.items():
-            if not _is_readable(tensor):
-                continue
-            if name in self.known:
-                numbers.append(checksum(tensor))
-            elif not tensor.is_inference():
-                numbers.append(version_of(tensor))
-        return numbers
+        readable = {name: tensor for name, tensor in self.frozen.items() if _is_readable(tensor)}
+        versions = [version_of(t) for name, t in readable.items() if name not in self.known and not t.is_inference()]
+        return versions + checksums(tensor for name, tensor in readable.items() if name in self.known)
+
+    def _fingerprints(self, names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
+        return on_host((name, fingerprint(self.frozen[name])) for name in names)
 
 
 def _is_readable(tensor: Tensor) -> bool:

@@ -1,8 +1,9 @@
 """Shows the leader's worker whole tensors of a model that is sharded over the replica.
 
 A tensor is gathered into the leader's host memory when the worker first asks for it within a call. At the end of that
-call it is scattered, if the worker has written it. Tensors pass through the devices one by one, so a device needs room
-for one more parameter. The leader keeps its memory for the trained parameters, and frees that for frozen ones.
+call it is scattered, if the worker has written it. Tensors pass through the devices in buckets, so a device needs room
+for a few of those, or of its largest parameter. The leader keeps its memory for the trained parameters, and frees that
+for frozen ones.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from typing import Any
 
 import torch
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
+from kvstore.bindings.torch.local_steps import shards
 from kvstore.bindings.torch.local_steps.replica import Replica
 from kvstore.bindings.torch.local_steps.requests import Requests
-from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements, is_sharded
+from kvstore.bindings.torch.model.parameters import Parameters, has_elements, is_sharded
+from kvstore.values.buckets import copy_all
 from torch import Tensor, nn
 
 
@@ -73,12 +76,14 @@ class GatheredParameters:
 
     def frozen_tensor(self, name: str) -> Tensor:
         """The worker asks for a frozen parameter only to equalize, save or load it, so it counts as written."""
-        tensor = self._parameters.frozen[name]
-        if not _is_gathered(tensor):
-            return tensor
-        if name not in self._frozen:
-            self._frozen |= self._gather([name])
-        return self._frozen[name]
+        self.gather_frozen([name])
+        return self._frozen.get(name, self._parameters.frozen[name])
+
+    def gather_frozen(self, names: Iterable[str]) -> None:
+        """Prepare `frozen_tensor` for all of these in one request."""
+        missing = [name for name in names if name not in self._frozen and _is_gathered(self._parameters.frozen[name])]
+        if missing:
+            self._frozen |= self._gather(missing)
 
     def scatter(self, written: Collection[str]) -> None:
         """Give all processes their part of what the worker has written, and the leader's values of written buffers."""
@@ -131,15 +136,13 @@ class GatheredParameters:
 
     def _gather_own(self, names: list[str], loaded: bool) -> None:
         self._memory = {name: memory for name, memory in self._memory.items() if name in self._parameters.tensors}
-        for name in names:
-            tensor = self._own(name)
-            local = _local(tensor)
-            if loaded:
-                local = self._loaded.pop(name, local)
-            whole = _all_gather(tensor, local)
-            if self._replica.position == 0:
-                self._received[name] = self._host_tensor(name, tensor)
-                self._received[name].detach().copy_(whole)
+        parts = {name: _local(self._own(name)) for name in names}
+        if loaded:
+            parts = {name: self._loaded.pop(name, part) for name, part in parts.items()}
+        if self._replica.position == 0:
+            self._received = {name: self._host_tensor(name, self._own(name)) for name in names}
+        wholes = shards.all_gather((name, self._own(name), part) for name, part in parts.items())
+        copy_all((self._received[name].detach(), whole) for name, whole in wholes if self._replica.position == 0)
 
     def _host_tensor(self, name: str, like: Tensor) -> Tensor:
         host = self._memory.get(name)
@@ -151,26 +154,11 @@ class GatheredParameters:
 
     def _scatter_own(self, names: list[str]) -> None:
         gathered = self._frozen | (self._trained or {})
-        for name in names:
-            tensor, whole = self._own(name), gathered.get(name)
-            if is_sharded(tensor):
-                self._scatter_shards(tensor, whole)
-                continue
-            if whole is not None:
-                tensor.detach().copy_(whole.detach())
-            self._replica.broadcast([tensor])
-
-    def _scatter_shards(self, tensor: Any, whole: Tensor | None) -> None:
-        from torch.distributed.tensor import DTensor, Replicate
-
-        mesh = tensor.device_mesh
-        if whole is None:
-            on_device = torch.empty(tensor.shape, dtype=tensor.dtype, device=mesh.device_type)
-        else:
-            on_device = whole.detach().to(mesh.device_type)
-        self._replica.broadcast([on_device])
-        replicated = DTensor.from_local(on_device, mesh, [Replicate()] * mesh.ndim, run_check=False)
-        as_stored(tensor).copy_(as_stored(replicated.redistribute(placements=tensor.placements)))
+        pairs = [(self._own(name), gathered.get(name)) for name in names]
+        shards.scatter(((tensor, whole) for tensor, whole in pairs if is_sharded(tensor)), self._replica)
+        if unsharded := [(tensor, whole) for tensor, whole in pairs if not is_sharded(tensor)]:
+            copy_all((tensor.detach(), whole.detach()) for tensor, whole in unsharded if whole is not None)
+            self._replica.broadcast(tensor for tensor, _ in unsharded)
 
     def _loaded_names(self) -> list[str]:
         return list(self._loaded)
@@ -234,18 +222,6 @@ def _is_gathered(frozen: Tensor) -> bool:
 
 def _local(tensor: Any) -> Tensor:
     return tensor.detach().to_local() if is_sharded(tensor) else tensor.detach()
-
-
-def _all_gather(tensor: Any, local: Tensor) -> Tensor:
-    """Return the whole of `tensor`, with `local` as this process's part. That may have been offloaded to the host."""
-    if not is_sharded(tensor):
-        return local
-    from torch.distributed.tensor import DTensor
-
-    mesh = tensor.device_mesh
-    on_device = local.to(mesh.device_type)
-    shards = DTensor.from_local(on_device, mesh, tensor.placements, shape=tensor.shape, stride=tensor.stride())
-    return shards.full_tensor()
 
 
 def _placeholder(tensor: Tensor) -> Tensor:

@@ -12,11 +12,12 @@ import numpy as np
 
 import torch
 import torch.distributed as dist
-from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.edits import checksums
 from kvstore.bindings.torch.model.parameters import as_stored, has_elements, is_sharded
 from kvstore.errors import ConfigError
 from kvstore.group.group import Gathered, Group
 from kvstore.launchers.process_group import leader_timeout, new_subgroups
+from kvstore.values.buckets import buckets, pack, unpack
 from kvstore.values.dtypes import NDArray
 
 log = logging.getLogger("kvstore")
@@ -109,15 +110,36 @@ class Replica(Group):
         if self.size == 1:
             return
         tensors = [tensor for tensor in tensors if has_elements(tensor)]
-        shapes, on_host = self._survey(tensors, lambda tensor: list(tensor.shape))
-        for tensor, (shape, *_), uses_host in zip(tensors, shapes, on_host, strict=True):
+        shapes, devices = self._survey(tensors, lambda: [list(tensor.shape) for tensor in tensors])
+        items = []
+        for tensor, (shape, *_), its_devices in zip(tensors, shapes, devices, strict=True):
             if list(tensor.shape) != shape and not is_sharded(tensor):
                 tensor.resize_(shape)
             if (stored := as_stored(tensor)).numel():
-                dense = (stored.cpu() if uses_host else stored).contiguous()
-                dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(dense))
-                if dense is not stored:
-                    stored.copy_(dense)
+                kind = (its_devices, stored.dtype) if type(stored) is torch.Tensor else None
+                items.append(((stored, "cpu" in its_devices), kind, stored.nbytes))
+        for bucket in buckets(items):
+            members, uses_host = zip(*bucket, strict=True)
+            if len(members) == 1:
+                self._broadcast_one(members[0], uses_host[0])
+            else:
+                self._broadcast_packed(members, uses_host[0])
+
+    def _broadcast_one(self, tensor: torch.Tensor, uses_host: bool) -> None:
+        dense = (tensor.cpu() if uses_host else tensor).contiguous()
+        dist.broadcast(dense.view(-1).view(torch.uint8), self._ranks[0], self._group_for(dense))
+        if dense is not tensor:
+            tensor.copy_(dense)
+
+    def _broadcast_packed(self, tensors: Sequence[torch.Tensor], uses_host: bool) -> None:
+        flat = pack(tensors)
+        self._broadcast_one(flat, uses_host)
+        if self.position == 0:
+            return
+        # As a collective does, this also writes inference tensors, and leaves autograd's version counters alone.
+        with torch.inference_mode():
+            for tensor, value in zip(tensors, unpack(flat, tensors), strict=True):
+                tensor.data.copy_(value)
 
     def leader_bytes(self, data: NDArray | None) -> NDArray:
         """Return the leader's bytes, which are empty if it passes None."""
@@ -126,26 +148,27 @@ class Replica(Group):
 
     def average_differing(self, tensors: Collection[torch.Tensor]) -> bool:
         """Give all processes the mean of each tensor whose values differ, in place. Return whether there is one."""
-        checksums, on_host = self._survey(tensors, checksum)
-        differs = [len(set(by_process)) > 1 for by_process in checksums]
-        for tensor, uses_host in itertools.compress(zip(tensors, on_host, strict=True), differs):
+        found, devices = self._survey(tensors, lambda: checksums(tensors))
+        differs = [len(set(by_process)) > 1 for by_process in found]
+        # One by one: in a bucket, the order of a sum, and so its rounding, would depend on the other tensors.
+        for tensor, its_devices in itertools.compress(zip(tensors, devices, strict=True), differs):
             stored = as_stored(tensor)
-            device = "cpu" if uses_host else stored.device
+            device = "cpu" if "cpu" in its_devices else stored.device
             total = stored.to(device, torch.promote_types(stored.dtype, torch.float32)).contiguous()
             dist.all_reduce(total, group=self._group_for(total))
             stored.copy_(total / self.size)
         return any(differs)
 
     def _survey(
-        self, tensors: Collection[torch.Tensor], describe: Callable[[torch.Tensor], Any]
-    ) -> tuple[list[tuple[Any, ...]], list[bool]]:
-        """Return for each tensor its descriptions by position, and whether it is on the CPU in any process.
+        self, tensors: Collection[torch.Tensor], describe: Callable[[], list[Any]]
+    ) -> tuple[list[tuple[Any, ...]], list[tuple[str, ...]]]:
+        """Return for each tensor its descriptions and its devices, by position.
 
-        All processes then send it from there, since they have to use the same group.
+        If it is on the CPU in any process, all send it from there, since they have to use the same group.
         """
-        by_process = self.run_on_all_ranks(lambda: ([*map(describe, tensors)], [tensor.is_cpu for tensor in tensors]))
-        descriptions, is_cpu = zip(*by_process, strict=True)
-        return list(zip(*descriptions, strict=True)), [any(flags) for flags in zip(*is_cpu, strict=True)]
+        by_process = self.run_on_all_ranks(lambda: (describe(), [str(tensor.device) for tensor in tensors]))
+        descriptions, devices = zip(*by_process, strict=True)
+        return list(zip(*descriptions, strict=True)), list(zip(*devices, strict=True))
 
     def _group_for(self, tensor: torch.Tensor) -> Any:
         return self._group if tensor.device.type == "cpu" else self._device_group

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import math
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.communication.store import BindingKeys, broadcast_tensors
 from kvstore.bindings.torch.description.job import JobDescription
 from kvstore.bindings.torch.description.model import describe_weights
+from kvstore.bindings.torch.edits import norms
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
 from kvstore.bindings.torch.local_steps.checkpoint_check import CheckpointCheck
 from kvstore.bindings.torch.local_steps.final_state import FinalState
@@ -202,7 +204,7 @@ class Worker:
         """Look for NaN before a round, and return `is_stale`. The round that leaves it out then has its request."""
         may_be_left_out = self.kvstore.num_workers >= MIN_WORKERS and self._settings["outlier_factor"] is not None
         if may_be_left_out and self._handover.has_state and not self._handover.is_stale:
-            self._handover.is_stale = any(tensor.isnan().any() for tensor in self._tensors().values())
+            self._handover.is_stale = any(map(math.isnan, norms(list(self._tensors().values()))))
         return self.is_stale
 
     def take_restored_frozen(self) -> list[str]:
@@ -469,7 +471,7 @@ class Worker:
 
 def _frozen_state(parameters: Parameters) -> FrozenState:
     if isinstance(parameters, GatheredParameters):
-        return FrozenState(parameters.modified, parameters.module, whole=parameters.frozen)
+        return FrozenState(parameters.modified, parameters.module, parameters.frozen, parameters.gather_frozen)
     return FrozenState(ModifiedFrozen(parameters.frozen, lambda: parameters.tensors.values()), parameters.module)
 
 

@@ -20,7 +20,7 @@ from kvstore.values.dtypes import DTYPES
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
-_STORED = frozenset(getattr(torch, name) for name in DTYPES)
+STORED_DTYPES = frozenset(getattr(torch, name) for name in DTYPES)
 
 Source: TypeAlias = nn.Module | Mapping[str, Tensor] | Iterable[Any]
 """A module, a mapping, or an iterable of tensors, of (name, tensor) pairs or of an optimizer's parameter groups."""
@@ -307,7 +307,7 @@ def as_stored(tensor: Tensor) -> Tensor:
         tensor = tensor[tuple(slice(None if stride else 1) for stride in tensor.stride())]
     if tensor.is_complex():
         return torch.view_as_real(tensor.conj() if tensor.is_conj() else tensor)
-    return tensor if tensor.dtype in _STORED or tensor.element_size() > 1 else tensor.view(torch.uint8)
+    return tensor if tensor.dtype in STORED_DTYPES or tensor.element_size() > 1 else tensor.view(torch.uint8)
 
 
 def _no_rows(tensor: Tensor) -> Tensor:

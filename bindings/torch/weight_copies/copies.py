@@ -32,6 +32,7 @@ from kvstore.bindings.torch.weight_copies.search import (
     states_of,
 )
 from kvstore.errors import CheckpointError
+from kvstore.values.buckets import copy_all, moved
 from torch import Tensor
 
 SAVED = "weight_copies"
@@ -150,14 +151,17 @@ class WeightCopies:
         """
         self._identify()
         names = {copy.name for copy in self._copies()}
-        self._before = {name: self._weight(name).to("cpu", copy=True) for name in names}
+        before = {name: torch.empty_like(self._weight(name), device="cpu") for name in names}
+        copy_all((old, self._weight(name)) for name, old in before.items())
+        self._before = before
         try:
             yield
         finally:  # a call that fails may have written some
             before, self._before = self._before, {}
-            for copy in self._copies() if before else ():
-                old, new = before.get(copy.name), self._weight(copy.name)
-                if old is None or (at_start and _distance(copy.tensor, new) <= _distance(copy.tensor, old)):
+            copies = [copy for copy in self._copies() if copy.name in before] if before else []
+            for copy, old in moved((copy, before[copy.name], copy.tensor.device) for copy in copies):
+                new = self._weight(copy.name)
+                if at_start and _distance(copy.tensor, new) <= _distance(copy.tensor, old):
                     continue
                 _move(copy.tensor, old, new)
                 copy.owner.saved = None
@@ -325,11 +329,11 @@ def _move(copy: Tensor, old: Tensor, new: Tensor) -> None:
     """Add `new - old` to the copy. Where it rounded to `old`, it rounds to `new`."""
     old, new = old.to(copy.device), new.to(copy.device)
     wide = torch.promote_types(copy.dtype, torch.float32)
-    moved = (new.to(wide) + (copy.to(wide) - old.to(wide))).to(copy.dtype)
+    result = (new.to(wide) + (copy.to(wide) - old.to(wide))).to(copy.dtype)
     # A smaller weight has a finer spacing, which the master's remainder may exceed.
-    stops_rounding = (copy.to(old.dtype) == old) & (moved.to(new.dtype) != new)
-    moved = torch.where(stops_rounding | ~moved.isfinite(), new.to(copy.dtype), moved)
-    copy.copy_(torch.where(new == old, copy, moved))
+    stops_rounding = (copy.to(old.dtype) == old) & (result.to(new.dtype) != new)
+    result = torch.where(stops_rounding | ~result.isfinite(), new.to(copy.dtype), result)
+    copy.copy_(torch.where(new == old, copy, result))
 
 
 def _distance(copy: Tensor, weight: Tensor) -> float:

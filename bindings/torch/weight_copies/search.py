@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from kvstore.bindings.torch.edits import checksum
+from kvstore.bindings.torch.edits import checksums
 from kvstore.bindings.torch.model.parameters import Parameters, as_stored, has_elements
+from kvstore.values.buckets import on_host
 from torch import Tensor
 
 ORIGIN = "x0"
@@ -80,8 +81,7 @@ class Search:
         """
         found: set[str] = set()
         is_schedule_free = _is_schedule_free(optimizer)
-        wider: Counter[str] = Counter()
-        equal: Counter[str] = Counter()
+        candidates = []
         for name, state in states_of(optimizer, self._parameters):
             found |= _SLOW_WEIGHTS & state.keys()
             if is_schedule_free:  # its reference implementations keep all three sequences
@@ -90,11 +90,17 @@ class Search:
                 found |= {ORIGIN, "z"} & state.keys()
             parameter = self._parameters.tensors[name]
             for entry, value in state.items():
-                if entry in known or entry == "step" or not is_wider(value, parameter):
-                    continue
-                if as_stored(value).any():  # zeros say nothing: a new moment equals a new bias
-                    wider[entry] += value.numel()
-                    equal[entry] += value.numel() if self.rounds_to(value, name) else 0
+                if entry not in known and entry != "step" and is_wider(value, parameter):
+                    candidates.append((name, entry, value))
+        # Zeros say nothing: a new moment equals a new bias.
+        is_nonzero = dict(on_host(enumerate(as_stored(value).any() for _, _, value in candidates)))
+        candidates = [candidate for index, candidate in enumerate(candidates) if is_nonzero[index]]
+        matches = self.matches([(value, [name]) for name, _, value in candidates])
+        wider: Counter[str] = Counter()
+        equal: Counter[str] = Counter()
+        for (_, entry, value), names in zip(candidates, matches, strict=True):
+            wider[entry] += value.numel()
+            equal[entry] += value.numel() if names else 0
         found |= {entry for entry in wider if 2 * equal[entry] > wider[entry]}
         return found, wider.keys() - found
 
@@ -108,33 +114,33 @@ class Search:
         own = [tensor for tensor in held_by(optimizer) if id(tensor) not in of_model]
         if not own:
             return {}
-        unpaired: dict[torch.Size, list[str]] = defaultdict(list)
+        by_shape: dict[torch.Size, list[str]] = defaultdict(list)
         for name, parameter in trained.items():
-            unpaired[parameter.shape].append(name)
-        masters = {}
-        for tensor in own:
-            candidates = [name for name in unpaired[tensor.shape] if is_wider(tensor, trained[name])]
-            match = self._first_match(tensor, candidates)
+            by_shape[parameter.shape].append(name)
+        candidates = [(one, [name for name in by_shape[one.shape] if is_wider(one, trained[name])]) for one in own]
+        masters: dict[str, Tensor] = {}
+        for tensor, names in zip(own, self.matches(candidates), strict=True):
+            match = next((name for name in names if name not in masters), None)
             if match is not None:
                 masters[match] = tensor
-                unpaired[tensor.shape].remove(match)
         # Another network's constant vectors, such as those of a new LayerNorm, match too.
         paired = sum(tensor.numel() for tensor in masters.values())
         possible = min(sum(tensor.numel() for tensor in tensors) for tensors in (own, trained.values()))
         return masters if 2 * paired > possible else {}
 
-    def rounds_to(self, tensor: Tensor, name: str) -> bool:
-        return self._first_match(tensor, [name]) is not None
+    def matches(self, candidates: Sequence[tuple[Tensor, list[str]]]) -> list[list[str]]:
+        """Take pairs of a tensor and names of parameters. Return for each the names of those that it rounds to."""
+        needed = dict.fromkeys(name for _, names in candidates for name in names)
+        parameters = {name: as_stored(self._parameters.tensors[name]) for name in needed}
+        unread = [name for name in parameters if name not in self._checksums]
+        self._checksums.update(zip(unread, checksums(parameters[name] for name in unread), strict=True))
+        accepted = {name: (self._checksums[name], self._earlier.get(name)) for name in parameters}
 
-    def _first_match(self, tensor: Tensor, names: list[str]) -> str | None:
-        rounded: dict[tuple[torch.device, torch.dtype], int] = {}
-        for name in names:
-            parameter = as_stored(self._parameters.tensors[name])
-            form = parameter.device, parameter.dtype
-            if form not in rounded:
-                rounded[form] = checksum(as_stored(tensor).to(*form))
-            if name not in self._checksums:
-                self._checksums[name] = checksum(parameter)
-            if rounded[form] in (self._checksums[name], self._earlier.get(name)):
-                return name
-        return None
+        forms = {name: (parameter.device, parameter.dtype) for name, parameter in parameters.items()}
+        roundings = {(id(tensor), forms[name]): tensor for tensor, names in candidates for name in names}
+        found = checksums(as_stored(tensor).to(*form) for (_, form), tensor in roundings.items())
+        rounded = dict(zip(roundings, found, strict=True))
+        return [
+            [name for name in names if rounded[id(tensor), forms[name]] in accepted[name]]
+            for tensor, names in candidates
+        ]

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import torch
 from kvstore.bindings.torch.model.parameters import as_stored
+from kvstore.values.buckets import on_host
 from torch import Tensor
 
 SAMPLE = 2048
@@ -73,13 +74,17 @@ def sample(tensors: Mapping[str, Tensor]) -> Sample:
 def weigh(first: Sample, second: Sample, previous: Sample, before: Sample, after: Sample, now: Sample) -> Evidence:
     """The samples are of the first two steps, the step before a round, both ends of that round, and the next step."""
     total = torch.zeros(len(Evidence._fields), dtype=torch.float64, device="cpu")
-    for name in now:
+    names = list(now)
+    first, second, previous, before, after, now = (
+        dict(on_host(one.items())) for one in (first, second, previous, before, after, now)
+    )
+    for name in names:
         series = [one.get(name) for one in (first, second, previous, before, after, now)]
         if any(one is None or one.shape != now[name].shape for one in series):
             continue
-        if torch.equal(now[name].cpu(), after[name].cpu()):  # the step has skipped it, as after an overflow
+        if torch.equal(now[name], after[name]):  # the step has skipped it, as after an overflow
             continue
-        total += _weigh_one(*(one.to("cpu", torch.float64) for one in series if one is not None))
+        total += _weigh_one(*(one.double() for one in series if one is not None))
     return Evidence(*total.tolist())
 
 

@@ -109,7 +109,7 @@ def test_a_faulty_worker_restarts_in_the_same_memory(make_job):
 def test_moments_are_compared_with_the_weights_only_in_the_first_rounds(monkeypatch):
     optimizer, compared = Paged(net := model().bfloat16()), []
     local = LocalSteps(net, 2, kvstore.create("device"), None, optimizer=optimizer)
-    monkeypatch.setattr(Search, "rounds_to", lambda *_: compared.append(local.steps))
+    monkeypatch.setattr(Search, "matches", lambda _, pairs: [compared.append(local.steps) for _ in pairs])
     for _ in range(12):
         optimizer.step()
         local.step()

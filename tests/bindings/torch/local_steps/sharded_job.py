@@ -178,7 +178,8 @@ def check_rounds_gather_only_the_trained_parameters():
         with gathered_shapes() as at_end:
             local.finish()
     assert between_rounds == []
-    assert in_round == at_end == ([(1, 35), (1,)] if machine.kind == "fsdp" and machine.size > 1 else [])
+    bucket = (machine.size * (35 + 1),)  # the last layer has one row, to which each shard is padded
+    assert in_round == at_end == ([bucket] if machine.kind == "fsdp" and machine.size > 1 else [])
 
 
 def check_loaded_weights_replace_the_global_ones():

@@ -1,0 +1,51 @@
+"""Copies arrays, and tensors on any device, into the bytes of a safetensors file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from kvstore.checkpoint.format import safetensors_layout
+from kvstore.checkpoint.memory import ReusedMemory
+from kvstore.values.arrays import describe, torch_tensor
+from kvstore.values.buckets import copy_all
+from kvstore.values.dtypes import NDArray
+from torch import Tensor
+
+
+def safetensors_bytes(
+    values: Mapping[str, NDArray | Tensor], metadata: dict[str, str], memory: ReusedMemory
+) -> NDArray:
+    """A tensor with several names is read from its device once.
+
+    `safetensors` would copy each value twice, and let no other thread run until it is done, which may be many seconds.
+    """
+    header, ordered = safetensors_layout({name: _form(value, name) for name, value in values.items()}, metadata)
+    end = len(header)
+    data = memory.take(end + sum(form.nbytes for _, form in ordered))
+    data[:end] = np.frombuffer(header, np.uint8)
+
+    downloads: dict[int, tuple[NDArray, Tensor]] = {}
+    host_copies: list[tuple[NDArray, NDArray]] = []
+    for name, form in ordered:
+        start, end = end, end + form.nbytes
+        target, value = data[start:end].view(form.dtype).reshape(form.shape), values[name]
+        if isinstance(value, np.ndarray):
+            host_copies.append((target, value))
+        elif id(value) in downloads:
+            host_copies.append((target, downloads[id(value)][0]))
+        else:
+            downloads[id(value)] = target, value
+    copy_all((torch_tensor(target), tensor) for target, tensor in downloads.values())
+    for target, source in host_copies:
+        target[...] = source
+    return data
+
+
+def _form(value: NDArray | Tensor, name: str) -> NDArray:
+    """Return an array of the value's shape and dtype, without allocating its elements."""
+    if isinstance(value, np.ndarray):
+        return value
+    template = describe(value, name)
+    return np.broadcast_to(np.empty((), template.dtype), template.shape)

@@ -1,0 +1,91 @@
+"""Moves many PyTorch tensors in flat buffers of bounded size, called buckets.
+
+Each copy between a device and the host waits for the device, and each collective for the other processes. With buckets,
+their number depends on the bytes and not on the number of tensors. Arguments are consumed lazily, so the extra memory
+is that of a few buckets.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+T = TypeVar("T")
+
+BUCKET_BYTES = 1 << 24
+CPU = torch.device("cpu")
+
+
+def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
+    """Group triples of an item, its kind and its bytes by kind. An item is alone if it is large, or of kind None."""
+    filling: dict[Hashable, list[T]] = {}
+    sizes: Counter[Hashable] = Counter()
+    for item, kind, size in items:
+        if kind is None or size >= BUCKET_BYTES:
+            yield [item]
+            continue
+        if sizes[kind] + size > BUCKET_BYTES:
+            yield filling.pop(kind)
+            sizes[kind] = 0
+        filling.setdefault(kind, []).append(item)
+        sizes[kind] += size
+    yield from filling.values()
+
+
+def pack(tensors: Sequence[Tensor], pinned: bool = False) -> Tensor:
+    """Return a new flat tensor with the elements of tensors that have one device and dtype."""
+    flat = tensors[0].new_empty(sum(tensor.numel() for tensor in tensors), pin_memory=pinned)
+    return torch.cat([tensor.reshape(-1) for tensor in tensors], out=flat)  # with `out`, autocast has no effect
+
+
+def unpack(flat: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
+    """Undo `pack`: return views of `flat` with the shapes of these tensors."""
+    parts = flat.split([tensor.numel() for tensor in like])
+    return [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
+
+
+def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
+    """Take triples of a label, a tensor and a device. Yield each label with `tensor.to(device)`, in any order.
+
+    With `pinned`, results on the host may be in pinned memory. That is faster, but PyTorch never returns it to the
+    system, so use it only if each result is dropped at once.
+    """
+    routed = (((label, tensor.detach(), to), _route(tensor, to), tensor.nbytes) for label, tensor, to in items)
+    for bucket in buckets(routed):
+        labels, tensors, devices = zip(*bucket, strict=True)
+        yield from zip(labels, _move(tensors, devices[0], pinned), strict=True)
+
+
+def on_host(items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
+    """`moved` to the CPU, for pairs of a label and a tensor."""
+    return moved(((label, tensor, CPU) for label, tensor in items), pinned)
+
+
+def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """Do `target.copy_(source)` for each pair of detached tensors. A large one needs no extra memory."""
+    routed = (((target, source), _route(source, target.device), source.nbytes) for target, source in pairs)
+    for bucket in buckets(routed):
+        targets, sources = zip(*bucket, strict=True)
+        values = sources if len(bucket) == 1 else _move(sources, targets[0].device, pinned=True)
+        for target, value in zip(targets, values, strict=True):
+            target.copy_(value)
+
+
+def _route(tensor: Tensor, device: torch.device) -> Hashable:
+    """Return its kind for `buckets`. A subclass may not support `pack`."""
+    if tensor.device == device or type(tensor) not in (Tensor, torch.nn.Parameter):
+        return None
+    return tensor.device, device, tensor.dtype
+
+
+def _move(tensors: Sequence[Tensor], device: torch.device, pinned: bool) -> list[Tensor]:
+    """The copy blocks, so that the next bucket reuses its pinned memory."""
+    if len(tensors) == 1:
+        return [tensors[0].to(device)]
+    flat = pack(tensors, pinned=tensors[0].is_cpu and device.type == "cuda")
+    arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device == CPU)
+    return unpack(arrived.copy_(flat), tensors)
