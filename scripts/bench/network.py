@@ -21,7 +21,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -33,6 +33,7 @@ FIRST = "10.77.0.10"
 """The address of worker 0's host, where the scheduler runs too."""
 BUFFER = 0.1
 """Seconds of traffic that queue before a link with latency; further packets are dropped."""
+_FRAME_BYTES = 1514
 _STOCK_BUFFERS = {"tcp_rmem": "4096 131072 6291456", "tcp_wmem": "4096 16384 4194304"}
 _NAMESPACES = Path("/run/netns")
 _KILL_SECONDS = 30.0
@@ -49,7 +50,7 @@ class Link:
 
     `up`, `down`: Mbit/s, 0 for unlimited. `rtt`: seconds from a host to another and back. `loss`: the probability that
     a packet is lost on its way. `congestion`: TCP's congestion control, which no process can change, not even root's;
-    None leaves the machine's default.
+    None leaves the machine's default. `min_burst`: bytes that an idle link passes at once, however low its rate.
     """
 
     up: float = 0.0
@@ -57,6 +58,12 @@ class Link:
     rtt: float = 0.0
     loss: float = 0.0
     congestion: str | None = None
+    min_burst: int = 32768
+
+    def scaled(self, factor: float) -> Link:
+        """Multiply the rates. The burst shrinks too, or small messages would bypass the limit and the queue grow."""
+        min_burst = max(2 * _FRAME_BYTES, round(self.min_burst * factor))
+        return replace(self, up=self.up * factor, down=self.down * factor, min_burst=min_burst)
 
     @property
     def relayed(self) -> bool:
@@ -150,7 +157,7 @@ class Network:
                 (*sender, up),
                 (self.hub, f"to{rank}", 0, up if down is None else down),
             ):
-                burst = max(32768, round(mbit * 500))  # 4 ms: a timer that is late loses nothing
+                burst = max(self.link.min_burst, round(mbit * 500))  # 4 ms: a timer that is late loses nothing
                 queue = max(2 * burst, round(mbit * 125_000 * BUFFER)) if self.link.relayed else 1 << 20
                 limit = f"tbf rate {mbit}mbit burst {burst} limit {queue} overhead {overhead}" if mbit else "pfifo_fast"
                 yield f"tc -n {namespace} qdisc replace dev {device} root {limit}"

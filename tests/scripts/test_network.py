@@ -41,6 +41,18 @@ def test_every_worker_has_its_host_and_a_link_of_its_rate() -> None:
             assert sum(place in command and "rate 12.5mbit " in command for command in limits) == 1
 
 
+@pytest.mark.parametrize(
+    ("link", "up", "down"),
+    [
+        (PROFILES["home"], "20mbit burst 32768 limit 250000", "100mbit burst 50000 limit 1250000"),
+        (PROFILES["home"].scaled(0.05), "1.0mbit burst 3028 limit 12500", "5.0mbit burst 3028 limit 62500"),
+    ],
+)
+def test_a_scaled_link_has_a_small_burst_and_queues_for_the_same_time(link: Link, up: str, down: str) -> None:
+    limits = Network("demo", 1, link).limits(link.up, link.down)
+    assert [command.partition(" rate ")[2] for command in limits] == [f"{up} overhead 14", f"{down} overhead 0"]
+
+
 @needs_root
 @pytest.mark.slow
 def test_what_cannot_be_made_is_told_and_removed() -> None:

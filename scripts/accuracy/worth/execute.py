@@ -16,7 +16,7 @@ from scripts.accuracy.worth.task import Task
 
 
 def execute(run: Run) -> dict[str, Any]:
-    task = _load(run.task_module, run.seed)
+    task = load_task(run.task_module, run.seed)
     task = replace(task, rate=task.rate * run.rate_factor)
     method = import_module(run.method_module)
     before = _cpu_seconds()
@@ -25,7 +25,7 @@ def execute(run: Run) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=3)
-def _load(module: str, seed: int) -> Task:
+def load_task(module: str, seed: int) -> Task:
     os.environ["TOKENIZERS_PARALLELISM"] = "false"  # its threads would not survive a fork
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)

@@ -10,9 +10,9 @@ from scripts.accuracy.worth.task import Task
 from scripts.accuracy.worth.train import evaluate, trainer_of
 
 
-def train(task: Task, arguments: dict[str, Any], part: int = 1) -> dict[str, Any]:
+def train(task: Task, arguments: dict[str, Any], part: float = 1) -> dict[str, Any]:
     """Train on 1 / `part` of the data, with a schedule that ends there."""
-    task = replace(task, samples=task.samples[: len(task.samples) // part])
+    task = replace(task, samples=task.samples[: int(len(task.samples) / part)])
 
     def machine() -> dict[str, Any]:
         with trainer_of(task, arguments) as trainer:

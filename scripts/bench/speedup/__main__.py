@@ -1,0 +1,123 @@
+"""How much sooner do N distant machines reach a held-out loss than one machine?
+
+\b
+    python scripts/bench/speedup --losses-only                # the untimed runs of one machine and DDP
+    python scripts/bench/speedup --smoke-test --profile ocean --machines 2
+    python scripts/bench/speedup --method gradkv --profile ocean --machines 8
+    python scripts/bench/speedup --report
+
+Timed runs need root. Invocations may share --results, also concurrently. One machine's and DDP's results are reused.
+A gradkv job always runs, and replaces its earlier result. docs/measured/speedup.md describes the method.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import tempfile
+from itertools import product
+from pathlib import Path
+
+import click
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
+from kvstore.errors import KVStoreError
+from kvstore.server.process import tune_malloc
+from scripts.accuracy.worth.__main__ import POSITIVE, ROOT, train
+from scripts.accuracy.worth.cache import Cache
+from scripts.bench.speedup import job, losses, report, results
+from scripts.bench.speedup.case import Case
+from scripts.bench.speedup.results import Result
+
+TIMES = "times.jsonl"
+SMOKE_TEST_EPOCHS_PER_MACHINE = 0.016
+"""Twelve steps."""
+
+
+def ddp_step_time(case: Case, folder: Path) -> float:
+    if case.machines == 1:
+        return case.step_time
+    for earlier in results.read(folder / TIMES):
+        if earlier.case == case:
+            return earlier.seconds / earlier.steps
+    from scripts.bench.speedup.ddp import seconds_per_step  # it imports the frameworks
+
+    return seconds_per_step(case)
+
+
+def new_log_folder(case: Case, seed: int, folder: Path) -> Path:
+    return Path(tempfile.mkdtemp(prefix=f"{case.profile}-x{case.machines}-seed{seed}-", dir=folder))
+
+
+def measure(case: Case, seed: int, cache: Cache, folder: Path) -> Result:
+    baseline = losses.baseline(cache, seed)
+    if case.method == "gradkv":
+        return Result(case, seed, baseline, **job.measure(case, seed, 1, new_log_folder(case, seed, folder)))
+    run = losses.best_ddp(cache, seed, case.machines)
+    return Result(case, seed, baseline, run["loss"], run["steps"], run["steps"] * ddp_step_time(case, folder))
+
+
+def print_losses(cache: Cache, seed: int, ddp_counts: tuple[int, ...]) -> None:
+    for steps, loss in losses.baseline(cache, seed):
+        click.echo(f"one machine, seed {seed}: loss {loss:.4f} after {steps} steps")
+    for count in ddp_counts:
+        click.echo(f"DDP x{count}, seed {seed}: loss {losses.best_ddp(cache, seed, count)['loss']:.4f}")
+
+
+def print_report(folder: Path, step_time: float) -> None:
+    found = [result for result in results.read(folder / TIMES) if result.case.step_time == step_time]
+    if not found:
+        raise click.UsageError(f"{folder} has no results with --step-time {step_time:g}: run without --report first")
+    click.echo("\n".join([report.HEADER, *map(report.row, found)]))
+    report.plot(found, folder / "speedup.png")
+
+
+@click.command(help=__doc__, context_settings={"show_default": True})
+@click.option("--method", "methods", type=click.Choice(list(report.NAMES)), multiple=True, default=list(report.NAMES))
+@click.option("--profile", "profiles", type=click.Choice(list(report.STYLES)), multiple=True, default=["ocean", "home"])
+@click.option("--machines", "counts", type=click.IntRange(1), multiple=True, default=[1, 2, 4, 8])
+@click.option("--seed", "seeds", type=click.IntRange(0), multiple=True, default=[0])
+@click.option("--step-time", type=POSITIVE, default=2.0, help="Seconds to which steps are padded.")
+@click.option("--results", "folder", type=click.Path(file_okay=False, path_type=Path), default="build/speedup")
+@click.option("--losses-only", is_flag=True, help="Only download the model, and cache the untimed runs.")
+@click.option("--smoke-test", is_flag=True, help="Only run short, unrecorded gradkv jobs. They fill the kernel cache.")
+@click.option("--report", "report_only", is_flag=True, help="Only print the table, and draw speedup.png in --results.")
+def main(
+    methods: tuple[str, ...],
+    profiles: tuple[str, ...],
+    counts: tuple[int, ...],
+    seeds: tuple[int, ...],
+    step_time: float,
+    folder: Path,
+    losses_only: bool,
+    smoke_test: bool,
+    report_only: bool,
+) -> None:
+    if report_only:
+        print_report(folder, step_time)
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    cache = Cache(folder / "losses.jsonl", ROOT, train)
+    if losses_only:
+        for seed in seeds:
+            print_losses(cache, seed, counts if "ddp" in methods else ())
+    elif smoke_test:
+        for seed, profile, count in product(seeds, profiles, counts):
+            case, epochs = Case("gradkv", profile, count, step_time), SMOKE_TEST_EPOCHS_PER_MACHINE * count
+            click.echo(job.measure(case, seed, epochs, new_log_folder(case, seed, folder)))
+    else:
+        click.echo(report.HEADER)
+        for seed, method, profile, count in product(seeds, methods, profiles, counts):
+            if count > 1 or profile == profiles[0]:  # one machine uses no link
+                result = measure(Case(method, profile, count, step_time), seed, cache, folder)
+                results.append(folder / TIMES, result)
+                click.echo(report.row(result))
+
+
+if __name__ == "__main__":
+    tune_malloc()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # removes the namespaces and their processes
+    try:
+        main()
+    except KVStoreError as error:
+        sys.exit(f"Error: {error}")

@@ -1,0 +1,29 @@
+"""The held-out losses of one machine and of DDP. They depend neither on the link nor on gradkv's source."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+from scripts.accuracy.worth.cache import Cache
+from scripts.bench.speedup.case import one_machine
+
+PARTS = (4, 2, 4 / 3, 1)
+"""Divisors of the data."""
+
+
+def baseline(cache: Cache, seed: int) -> list[tuple[int, float]]:
+    """Return the steps and the loss of one machine's runs, the shortest first."""
+    results = [cache.result(replace(one_machine(seed), options={"part": part})) for part in PARTS]
+    return [(result["steps"], result["loss"]) for result in results]
+
+
+def best_ddp(cache: Cache, seed: int, machines: int) -> dict[str, Any]:
+    """Return the run with the better of two values for Adam's beta1."""
+    run = one_machine(seed)
+    if machines == 1:
+        return cache.result(replace(run, options={"part": 1}))
+    choices = [{"workers": machines, "scale_beta1": scaled} for scaled in (False, True)]
+    results = [cache.result(replace(run, method="ddp", options=options)) for options in choices]
+    return min(results, key=lambda result: (math.isnan(result["loss"]), result["loss"]))

@@ -1,0 +1,68 @@
+"""A measurement, its speed-up, and the file in which measurements accumulate."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+from dataclasses import asdict, dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from scripts.bench.speedup.case import Case
+
+
+@dataclass(frozen=True)
+class Result:
+    """`baseline` has the steps and the loss of one machine's runs, the shortest first. `details` are gradkv's."""
+
+    case: Case
+    seed: int
+    baseline: list[tuple[int, float]]
+    loss: float
+    steps: int
+    seconds: float
+    details: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_capped(self) -> bool:
+        return all(self.loss < loss for _, loss in self.baseline)
+
+    @property
+    def steps_alone(self) -> float:
+        """One machine's steps to this loss, which is linear in their logarithm between two runs.
+
+        Nothing is extrapolated: a loss below all runs counts as the full run, and one above the shortest gives NaN.
+        """
+        if self.is_capped:
+            return self.baseline[-1][0]
+        for (fewer, higher), (more, lower) in pairwise(self.baseline):
+            if lower <= self.loss <= higher:
+                return float(fewer * (more / fewer) ** ((higher - self.loss) / (higher - lower)))
+        return math.nan
+
+    @property
+    def seconds_alone(self) -> float:
+        return self.steps_alone * self.case.step_time
+
+    @property
+    def speedup(self) -> float:
+        return self.seconds_alone / self.seconds
+
+
+def append(path: Path, result: Result) -> None:
+    with path.open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(json.dumps(asdict(result)) + "\n")
+
+
+def read(path: Path) -> list[Result]:
+    """Return the latest result of each case and seed."""
+    if not path.exists():
+        return []
+    with path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+        results = [Result(**record | {"case": Case(**record["case"])}) for record in map(json.loads, file)]
+    latest = {(result.case, result.seed): result for result in results}
+    return [latest[key] for key in sorted(latest)]

@@ -1,0 +1,74 @@
+"""One machine's Trainer script. It leaves all distribution to `gradkv launch --local-steps`.
+
+    python -m scripts.bench.speedup.worker FOLDER MACHINE SEED STEP_TIME EPOCHS
+
+Files in FOLDER are the barriers before and after the timed part. `job.py` opens them.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from scripts.accuracy.worth.execute import load_task
+from scripts.accuracy.worth.pace import Pace
+from scripts.accuracy.worth.train import evaluate, trainer_of
+from scripts.bench.speedup.case import TRAINABLE_PARAMETERS, one_machine
+
+BARRIER_TIMEOUT = 900.0
+
+
+class RecordedPace(Pace):
+    """Records when each padded step began and ended, and the length of its round."""
+
+    def __init__(self, seconds: float, trainer: Any) -> None:
+        super().__init__(seconds)
+        self.timeline: list[dict[str, Any]] = []
+        self._trainer = trainer
+
+    def on_step_begin(self, *args: Any, **others: Any) -> None:
+        self.timeline.append({"began": time.monotonic(), "cpu": time.process_time(), "round": self._round_length()})
+        super().on_step_begin()
+
+    def on_optimizer_step(self, *args: Any, **others: Any) -> None:
+        super().on_optimizer_step()
+        self.timeline[-1]["ended"] = time.monotonic()
+
+    def _round_length(self) -> int | None:
+        attached = (getattr(callback, "local", None) for callback in self._trainer.callback_handler.callbacks)
+        return next((local.sync_every for local in attached if local is not None), None)
+
+
+def barrier(path: Path, machine: int) -> None:
+    path.with_suffix(f".{machine}").touch()
+    deadline = time.monotonic() + BARRIER_TIMEOUT
+    while not path.exists():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"{path} did not appear within {BARRIER_TIMEOUT:g} s: see the other machines' logs")
+        time.sleep(0.02)
+
+
+def main(folder: Path, machine: int, seed: int, step_time: float, epochs: float) -> None:
+    run = one_machine(seed)
+    task = load_task(run.task_module, seed)
+    if (count := task.model.num_parameters(only_trainable=True)) != TRAINABLE_PARAMETERS:
+        raise SystemExit(f"the task trains {count} parameters: update TRAINABLE_PARAMETERS, which scales the link")
+    barrier(folder / "loaded", machine)
+    record: dict[str, Any] = {"cpu_at_start": time.process_time()}
+    with trainer_of(task, run.arguments | {"seed": seed, "num_train_epochs": epochs}) as trainer:
+        pace = RecordedPace(step_time, trainer)
+        trainer.add_callback(pace)
+        trainer.train()
+        record |= {"ended": time.monotonic(), "cpu_at_end": time.process_time()}
+        record |= {"overruns": pace.overruns, "timeline": pace.timeline}
+        barrier(folder / "trained", machine)
+        if machine == 0:  # all have the same model
+            record |= evaluate(task, trainer)
+    (folder / f"machine{machine}.json").write_text(json.dumps(record))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]), float(sys.argv[5]))
