@@ -205,6 +205,10 @@ class LocalTraining(LifeCycle):
         """Raise MismatchError unless the frameworks of all replicas have these settings. Every process calls it."""
         self._in_worker(lambda store: store.group.check_settings("Trainer", settings))
 
+    def holds_on_any_replica(self, condition: bool, topic: str) -> bool:
+        """A collective of all processes, in a job that no worker joins."""
+        return self._in_worker(lambda store: any(store.group.all_gather(condition, topic, bool).values()))
+
     def _in_worker(self, action: Callable[[KVStore], Result]) -> Result:
         """Call `action` in the replica's first process. All of its processes get the result, or the error."""
         replica, store = self.local.replica_group, None

@@ -266,14 +266,20 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
         """Make sure that all processes have one model, and leave the Trainer as it was."""
         if self._started:
             self._cycle.finish()
-        # Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that argument.
-        if self._run is not None and (args.load_best_model_at_end or not self._cycle.local.group_spans_replicas):
-            local = self._cycle.local
-            job = local.kvstore if isinstance(local.kvstore, StoreView) else local.kvstore.checkpoints
-            if not job.workers_replaceable:  # a replacement worker takes no part in broadcasts
-                local.restart(local.steps)
+        if self._run is not None and self._needs_best_model_broadcast(args):
+            self._cycle.local.restart(self._cycle.local.steps)
         TRAINING_UNFINISHED.clear()
         self._close()
+
+    def _needs_best_model_broadcast(self, args: Any) -> bool:
+        """Each process may have loaded another checkpoint as the best. Separate Trainers may differ in that setting."""
+        local, has_loaded = self._cycle.local, bool(args.load_best_model_at_end)
+        job = local.kvstore if isinstance(local.kvstore, StoreView) else local.kvstore.checkpoints
+        if job.workers_replaceable:  # a replacement worker takes no part in broadcasts
+            return False
+        if local.group_spans_replicas:
+            return has_loaded
+        return self._cycle.holds_on_any_replica(has_loaded, "load_best_model_at_end")
 
     def _finish_resumably(self, run: TrainerRun) -> None:
         """Merge the replicas. A checkpoint of this step gets the merged model, but resumes from the separate ones.
