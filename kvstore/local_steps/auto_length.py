@@ -76,7 +76,8 @@ class AutoLength(Piggyback):
 
     @property
     def is_at_first_round(self) -> bool:
-        return self.agreement == self.rule.first() and self.job_step == self.agreement.after
+        """Also after a restart, or a checkpoint without an agreement."""
+        return self.agreement == self.rule.first() and self.job_step % self.agreement.after == 0
 
     def assume(self, length: int) -> None:
         """Use this length until rounds are measured. All ranks call it just before the first round."""

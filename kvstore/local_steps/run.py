@@ -107,7 +107,7 @@ class Run:
             return
         length = auto.rule.estimate(parameters, self._schedule.time.step_seconds or math.inf)
         if self._advisor.last_step is not None:  # the plan of the data counts on a result before the end
-            length = min(length, auto.rule.allowed(self._advisor.last_step / 4))
+            length = min(length, auto.rule.allowed((self._advisor.last_step - self._schedule.steps) / 4))
         with self._waiting():
             group = self.kvstore.group_at_round(self._catch_up.round_deadline)
             lengths = group.all_gather(length, "the length of the first rounds", int)

@@ -137,6 +137,15 @@ def test_a_large_model_overlaps_even_its_first_round(make_job, clock, large_mode
     assert trainers[0].lengths[500] == 3
 
 
+def test_a_large_model_that_restarts_at_a_later_step_gets_the_estimate_too(make_job, clock, large_model):
+    def train(store):
+        trainer = Auto(store, clock)
+        trainer.local.restart(trainer.weights, 99)
+        return trainer.finish(200).lengths[102]
+
+    assert make_job(2, 1).parallel(train) == [39, 39]
+
+
 @each_setting
 @pytest.mark.parametrize("lost_at", [1, 3, 8])
 def test_a_joiner_has_the_first_rounds_of_a_large_model(make_job, clock, large_model, settings, lost_at):

@@ -16,7 +16,7 @@ from kvstore.local_steps.scaling import Scaling
 from tests.bindings.torch.local_steps.test_trajectories import LocalSteps, Regression, recorded, torch, trajectory
 from tests.kvstore.local_steps.test_catch_up import replace
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("recorded_rounds")]
 
 AUTO = {"sync_every": "auto", "delay": 0}
 CHECKPOINTS = Path(__file__).with_name("checkpoints")

@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 
 from kvstore.bindings.torch import LocalSteps  # noqa: E402
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("recorded_rounds")]
 
 RECORDED = Path(__file__).with_name("trajectories.json")
 CASES = {
@@ -25,8 +25,6 @@ CASES = {
 
 
 class Regression:
-    """The first 18 steps are reproducible with sync_every="auto" too, since it has not measured enough by then."""
-
     def __init__(self, store, optimizer=torch.optim.AdamW, **settings):
         self.weight = torch.nn.Parameter(torch.zeros(2, 3, dtype=torch.float64))
         self.optimizer = optimizer([self.weight], lr=0.05)
