@@ -88,10 +88,10 @@ def unpack(packed: Frame) -> list[Frame]:
     index = _inflated(_read(source, index_size), LARGEST + count * _SIZES.size)
     prefixes = _inflated(_read(source, coded_size), LARGEST)
     sizes = _SIZES.iter_unpack(_read(index, count * _SIZES.size))
-    frames = [_read(prefixes, prefix) + _read(source, rest) for prefix, rest in sizes]
+    frames = [memoryview(_read(prefixes, prefix) + _read(source, rest)) for prefix, rest in sizes]
     if prefixes.read(1) or source.read(1):
         raise ProtocolError("a packed message is longer than its frames")
-    return [index.read(), *map(memoryview, frames)]
+    return [index.read(), *frames]
 
 
 def _prefix_size(frame: memoryview) -> int:

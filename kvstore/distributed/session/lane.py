@@ -32,8 +32,8 @@ PULL_BATCH = 4
 FAR_MESSAGES = 64
 """On a far link, the pushes of a `pushpull` are cut into about this many messages. No result returns before the first
 message has arrived whole, so the link's other direction is idle for that long."""
-LEAST_FAR_MESSAGE = 4 << 10
-"""Bytes that such a message has at least, so that its header and its acknowledgement cost little."""
+LEAST_FAR_BYTES, LEAST_FAR_SECONDS = 4 << 10, 0.01
+"""What such a message takes of the link at least, so that its header and its handling cost little."""
 FAR_PULL_CREDIT = 4
 """On a far link, pulls have this many times the credit: one that waits for credit is sent behind all queued pushes."""
 PAUSE = 0.2
@@ -60,13 +60,13 @@ class _Window(Generic[P]):
     def batch(self, credit: int, message_bytes: int, is_far: bool = False) -> list[P]:
         """Take the next parts that fit one message and the credit; an oversized part goes alone."""
         parts: list[P] = []
-        size = 0
+        size, least = 0, max(LEAST_FAR_BYTES, LEAST_FAR_SECONDS * self.link.bandwidth)
         while self.queue and len(parts) < MAX_ENTRIES:
             part = self.queue[0][2]
             if parts and size + part.size > message_bytes:
                 break
             chunks = part.operation.all_parts / 2  # each has a push and a pull
-            if is_far and size >= LEAST_FAR_MESSAGE and len(parts) >= chunks / FAR_MESSAGES:
+            if is_far and size >= least and len(parts) >= chunks / FAR_MESSAGES:
                 break
             if self.bytes + size + part.size > credit and (parts or self.flights):
                 break

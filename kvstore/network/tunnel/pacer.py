@@ -18,7 +18,7 @@ _BURST = 0.02
 _BOOST = 1.4
 _LEAST_SEGMENTS, _LEAST_SIZE = 6, 1024
 """A queue is judged by the delays of so many segments of so many bytes, which rules out heartbeats."""
-_PERIOD = 5.0
+_PERIOD = 10.0
 """The shortest delay is forgotten after one to two of these seconds, since other traffic may keep a queue."""
 
 

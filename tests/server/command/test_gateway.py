@@ -29,19 +29,22 @@ SUMS = """
 import numpy as np
 import kvstore
 
+noise = np.random.default_rng(0).integers(1 << 22, size=600_000).astype(np.float32)  # packing cannot shrink it
 with kvstore.create("dist_sync") as kv:
     kv.init("a key's name", np.zeros(600_000, np.float32))
-    print("sum", np.unique(kv.pushpull("a key's name", np.full(600_000, 10.0 ** kv.rank, np.float32))))
+    print("sum", np.unique(kv.pushpull("a key's name", noise + 10.0 ** kv.rank) - 2 * noise))
 """
 PAUSES = """
 import numpy as np
 import kvstore
 
+noise = np.random.default_rng(0).integers(1 << 22, size=600_000).astype(np.float32)  # packing cannot shrink it
 with kvstore.create("dist_sync") as kv:
     kv.init("w", np.zeros(600_000, np.float32))
     for step in (1, 2):
-        total = kv.pushpull("w", np.full(600_000, step * 10.0 ** kv.rank, np.float32))
+        total = kv.pushpull("w", noise + step * 10.0 ** kv.rank) - 2 * noise
         print("sum", np.unique(total))
+        noise[:] = 0  # the second round may lack a worker
         if kv.rank:
             input()
 """
