@@ -42,11 +42,16 @@ SHAPE = (1024, 1024)
 MBIT = 125_000
 """In bytes."""
 LIMIT_BITS = 2.05
+LLAMA_BLOCK = [*4 * [(4096, 4096)], *2 * [(4096, 11008)], (11008, 4096)]
 ADAPTERS = {
-    "lora-7b": (16, 32 * [*4 * [(4096, 4096)], *2 * [(4096, 11008)], (11008, 4096)]),
+    "lora-7b": (16, 32 * LLAMA_BLOCK),
+    "lora-7b-quarter": (16, 8 * LLAMA_BLOCK),
     "lora-14m": (32, 6 * [(128, 384), (128, 128), (128, 512), (512, 128)]),
 }
-"""LoRA on Llama 7B and on Pythia 14M: the rank, and the inputs and outputs of each linear layer."""
+"""LoRA on Llama 7B and on Pythia 14M: the rank, and the inputs and outputs of each linear layer.
+
+A quarter of the blocks at a quarter of the rate has the same limit, and needs a quarter of the CPU time.
+"""
 
 
 def shapes_of(model: str, millions: float) -> list[tuple[int, int]]:
@@ -117,8 +122,9 @@ def work(model: str, millions: float, sync_every: Interval, steps: int, step_sec
         began = time.perf_counter()
         local.step()
         lost.append(time.perf_counter() - began)
-    exchanges = exchanges.copy()  # without that of `finish`
+    trained_at = time.monotonic()
     local.finish()
+    exchanges = [exchange for exchange in exchanges if exchange[0] < trained_at]
 
     def share(losses: list[float]) -> float:
         return step_seconds / (step_seconds + sum(losses) / len(losses))
