@@ -22,6 +22,7 @@ from kvstore.compression.codec import Params
 from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.compression.registry import codec_fields, make_codec
 from kvstore.compression.two_stages import encodes_twice
+from kvstore.distributed.session.lane import FAR_MESSAGES
 from kvstore.local_steps.length_rule import Costs, LengthRule
 from kvstore.local_steps.scaled import scaled_merge
 from kvstore.network.bandwidth import FAR
@@ -51,10 +52,10 @@ PACKET = 1448
 FIRST_WINDOW, LARGEST_WINDOW = 10 * PACKET, 3e6
 """Bytes in flight on a TCP connection after a pause, and at most with a stock Linux's buffers."""
 POWERSGD_RANK = 4
+UNDERUSE = 1.2
+"""How much longer a round under `launch` takes than its bytes need: workers begin and end at different times."""
 BLOCKED_PER_PARAMETER = 6e-9
 """Seconds for which a round of local steps blocks training, to copy the weights and AdamW's state."""
-FIRST_BATCH = 24 << 20
-"""Uncompressed bytes that a worker has pushed before the first result reaches it: about one message each way."""
 
 
 @dataclass(frozen=True)
@@ -226,7 +227,8 @@ def ways(job: Job, codecs: Mapping[str, tuple[Coding, Coding]], powersgd: float 
 def launched_round(job: Job, push: Coding, pull: Coding) -> float:
     """Predict the seconds of a round of local steps under `gradkv launch`, whose machine has a worker and all servers.
 
-    A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions partly overlap.
+    A chunk's result is sent as soon as all workers have pushed that chunk, so the two directions and the computing
+    overlap. The first result and the last push each take about a round trip more.
     """
     size, remote = 4 * job.elements, job.machines - 1
     upload, download = job.bandwidth, job.download or job.bandwidth
@@ -239,9 +241,9 @@ def launched_round(job: Job, push: Coding, pull: Coding) -> float:
         return way.round_seconds(replace(job, bandwidth=rate, download=None))
 
     shorter, longer = sorted([transfer(push.share, push_rate), transfer(pull.share, pull_rate)])
-    first_batch = min(FIRST_BATCH / size, 1.0)
     coding = push.encode + job.machines * push.decode + pull.encode + 2 * pull.decode
-    return longer + first_batch * shorter + HANDLING * size * (coding + measure_merge())
+    computing = HANDLING * size * (coding + measure_merge())
+    return max(UNDERUSE * longer + shorter / FAR_MESSAGES, computing) + 2 * job.latency
 
 
 def launch_verdict(job: Job, name: str, push: Coding, pull: Coding) -> str:
