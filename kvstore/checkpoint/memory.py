@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 
 import numpy as np
@@ -10,6 +11,7 @@ from kvstore.values.dtypes import NDArray
 
 _SPARE_BYTES = 4096
 """The header of serialized state varies in length."""
+_WORTH_A_THREAD = 1 << 24
 
 
 class ReusedMemory:
@@ -21,12 +23,19 @@ class ReusedMemory:
 
     def take(self, size: int) -> NDArray:
         """Return uninitialized bytes. They are reused once nothing refers to the result, or to a view of it."""
-        free = (buffer for buffer, user in self._buffers if user() is None and len(buffer) >= size)
-        buffer = next(free, None)
-        self._buffers = [(other, user) for other, user in self._buffers if user() is not None]
+        # Spare buffers stay, since each checkpoint that is being written needs one again.
+        fitting = [(buffer, user) for buffer, user in self._buffers if len(buffer) >= size]
+        buffer = next((buffer for buffer, user in fitting if user() is None), None)
+        self._buffers = [(other, user) for other, user in fitting if other is not buffer]
         if buffer is None:
             buffer = np.empty(size + _SPARE_BYTES, np.uint8)
         # Through a memoryview, so that the `base` of the result's views is the result, and not the buffer.
         taken = np.asarray(buffer.data[:size])
         self._buffers.append((buffer, weakref.ref(taken)))
         return taken
+
+    def prepare_second(self, first: NDArray) -> None:
+        """Fault in the pages of a second buffer in the background, if `first` will still be in use at the next copy."""
+        if len(self._buffers) == 1 and len(first) >= _WORTH_A_THREAD:
+            # The thread refers to the buffer, so it is not taken before that has ended.
+            threading.Thread(target=self.take(len(first)).fill, args=(0,), name="kvstore-pages", daemon=True).start()

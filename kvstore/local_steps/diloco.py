@@ -436,8 +436,8 @@ class LocalSteps(Run):
                 fragment.observe_first_step(weights)
             if not self._schedule.is_idle:
                 fragment.local_steps += 1
-        if not self._schedule.time.own_steps:
-            self._schedule.time.note_first_step(self._clock())
+        if not self._schedule.is_idle:
+            self._schedule.time.note_step_end(self._clock())
         self._schedule.count_step()
         self._entered_at_finish = False
         self._phase = Phase.TRAINING

@@ -24,8 +24,8 @@ TIGHT_LENGTH = 9
 """The longest round without that headroom."""
 WORTH_SHRINKING = 0.7
 """Rounds become shorter only if this share of their length would do."""
-SECONDS_PER_PARAMETER = 50e-9
-"""What an exchange is assumed to take until one is measured. Much of it is CPU time, which a faster link needs too."""
+SECONDS_PER_PARAMETER = 70e-9
+"""What the first exchanges are assumed to take. Much of it is CPU time, which a faster link needs too."""
 
 
 class Agreement(NamedTuple):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -32,6 +31,8 @@ log = logging.getLogger("kvstore")
 
 LARGE_MODEL = 20_000_000
 """In parameters. A smaller one loses too little in its first rounds to be worth a collective."""
+LONGEST_ESTIMATE = 99
+"""In steps. A step looks far too short if the host has only queued its kernels."""
 
 
 class Phase(Enum):
@@ -105,7 +106,8 @@ class Run:
         parameters = sum(array.size for array in self._fragments.global_weights().values())
         if parameters < LARGE_MODEL:
             return
-        length = auto.rule.estimate(parameters, self._schedule.time.step_seconds or math.inf)
+        length = auto.rule.estimate(parameters, self._schedule.time.shortest_step)
+        length = min(length, auto.rule.allowed(LONGEST_ESTIMATE))
         if self._advisor.last_step is not None:  # the plan of the data counts on a result before the end
             length = min(length, auto.rule.allowed((self._advisor.last_step - self._schedule.steps) / 4))
         with self._waiting():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 
@@ -33,6 +34,7 @@ class TimeSplit:
         waited_seconds: the part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
         steps, own_steps: the job's and this worker's, which differ under `balance`. The caller counts them.
         is_overlapped: whether a round is pending. The caller sets it within a block.
+        shortest_step: in seconds. The mean of the first steps would include compilation and allocations.
     """
 
     def __init__(self, now: float) -> None:
@@ -44,7 +46,8 @@ class TimeSplit:
         self.is_overlapped = False
         self._overlapped_seconds = 0.0
         self._overlapped_steps = 0
-        self._first_step_seconds = 0.0
+        self.shortest_step = math.inf
+        self._trained_at_step_end = 0.0
         self._since = now
         self._depth = 0
         self._waited_in_block = 0.0
@@ -54,15 +57,11 @@ class TimeSplit:
         if self.is_overlapped:
             self._overlapped_steps += 1
 
-    def note_first_step(self, now: float) -> None:
-        self._first_step_seconds = self.training_seconds + (0.0 if self._depth else now - self._since)
-
-    @property
-    def step_seconds(self) -> float:
-        """Within a block: the mean time of a step, or 0. The first is left out, as it includes the script's set-up."""
-        if self.own_steps < 2:
-            return 0.0
-        return (self.training_seconds - self._first_step_seconds) / (self.own_steps - 1)
+    def note_step_end(self, now: float) -> None:
+        trained = self.training_seconds + (0.0 if self._depth else now - self._since)
+        if trained > self._trained_at_step_end:
+            self.shortest_step = min(self.shortest_step, trained - self._trained_at_step_end)
+        self._trained_at_step_end = trained
 
     def block(self, now: float) -> None:
         self._depth += 1

@@ -150,5 +150,6 @@ def make_job() -> Iterator[Callable[..., Job]]:
 def large_model(monkeypatch):
     """Its exchange is assumed to take 10 s."""
     estimate = length_rule.LengthRule.estimate
+    monkeypatch.setattr(length_rule, "SECONDS_PER_PARAMETER", 10.0)
     monkeypatch.setattr(run, "LARGE_MODEL", 0)
-    monkeypatch.setattr(length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 200_000_000, step))
+    monkeypatch.setattr(length_rule.LengthRule, "estimate", lambda rule, _, step: estimate(rule, 1, step))

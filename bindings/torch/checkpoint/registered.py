@@ -234,7 +234,10 @@ class RegisteredState:
 
     def _serialize_periodic(self, index: int) -> NDArray:
         self._warn_of_forgotten_scheduler()
-        return serialize(self.objects[index], self._memory[index])
+        state = serialize(self.objects[index], self._memory[index])
+        if not self._replicated:  # it stays in reserve until the next round's copy is complete
+            self._memory[index].prepare_second(state)
+        return state
 
     def _warn_of_forgotten_scheduler(self) -> None:
         groups = [group for stateful in self.objects for group in getattr(stateful, "param_groups", ())]

@@ -27,6 +27,7 @@ from typing import TypeVar
 from kvstore.checkpoint.format import Checkpoint
 from kvstore.checkpoint.pending import Pending
 from kvstore.checkpoint.periodic import (
+    PAUSE_BUDGET,
     HeldChunk,
     PeriodicCheckpoint,
     jobs_resumed,
@@ -198,6 +199,8 @@ class PeriodicWriter:
         busy, now = self._is_busy(), time.monotonic()
         if not self._is_time(number, now, busy or has_just_led):
             return
+        if busy and not (has_just_led or self._every) and now - self._last_time < LONGEST_INTERVAL + PAUSE_BUDGET:
+            return  # the writer pauses on purpose, so it is not late yet
         self._last_round, self._last_time = number, now
         member = self._state_machine.member
         if not member.roster.is_leader(member.rank or 0):
