@@ -70,7 +70,7 @@ class Reporter:
             left_out=_left_out(keys), exchanges=session.exchanges if session else Exchanges(),
             peak_bandwidth=session.peak_bandwidth if session else 0.0,
             takes_fewer_steps=self._participation.takes_fewer_steps,
-            hides_exchange=self._participation.hides_exchange,
+            server_link_suffices=self._participation.server_link_suffices,
         )  # fmt: skip
 
 

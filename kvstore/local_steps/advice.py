@@ -68,13 +68,15 @@ class Advisor:
             "trains again if faster machines leave"
         )
 
-    def hides_exchange(self) -> bool:
-        """Whether a faster link would gain little."""
+    def server_link_suffices(self) -> bool:
+        """Whether a faster link at the servers would gain little."""
         auto, time = self._schedule.auto, self._schedule.time
         if not isinstance(auto, AutoLength):
             return time.waited_seconds <= HINT_SHARE * time.training_seconds
         if not auto.costs:
             return True
+        if self._reported_links & auto.costs.keys() or harmful_links(auto.rule, auto.costs):
+            return True  # a worker's own link is the limit
         load = Load.of(list(auto.costs.values()))
         load = load._replace(flight=max(cost.transfer for cost in auto.costs.values()))
         length = min(auto.agreement.after, auto.rule.length_for(load))

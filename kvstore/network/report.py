@@ -43,7 +43,7 @@ class Report(Entry, frozen=True):
     reports `groups`. `non_finite`: by name, how many logged values were NaN or infinite. `left_out`: the rounds of
     local steps in which it was faulty. `peak_bandwidth`: the most bytes per second that it has pushed through a
     launcher's gateway; 0 for other workers. `takes_fewer_steps`: it is a straggler under `balance`.
-    `hides_exchange`: a faster link would gain its local steps little.
+    `server_link_suffices`: a faster link at the servers would gain its local steps little.
     """
 
     seconds: float = 0.0
@@ -64,7 +64,7 @@ class Report(Entry, frozen=True):
     exchanges: Exchanges = Exchanges()
     peak_bandwidth: float = 0.0
     takes_fewer_steps: bool = False
-    hides_exchange: bool = False
+    server_link_suffices: bool = False
 
     @property
     def sent_bytes(self) -> int:

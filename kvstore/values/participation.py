@@ -22,8 +22,8 @@ class Participation:
     """The step count that this worker's heartbeats carry; see `kvstore.local_steps.last_step`."""
     takes_fewer_steps = False
     """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
-    hides_exchange = False
-    """Whether its local steps neither wait for the link nor need long rounds because of it. Its reports say so."""
+    server_link_suffices = False
+    """Whether its local steps would gain little from a faster link at the servers. Its reports say so."""
 
     @property
     def job_step(self) -> int | None:

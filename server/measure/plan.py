@@ -315,8 +315,10 @@ def verdict(found: Sequence[Way], job: Job) -> str:
     if way.every > 1:
         every_step = (other for other in found if other.every == 1 and not other.for_comparison)
         exact = min(every_step, key=lambda other: other.seconds(job))
-        limit = _bottleneck(exact, job)
-        text += f" Synchronizing every step, {limit} would limit that to {_percent(job.step / exact.seconds(job))}."
+        exact_use = job.step / exact.seconds(job)
+        if exact_use < use:
+            text += f" Synchronizing every step, {_bottleneck(exact, job)} would limit that to {_percent(exact_use)}."
+        text += " The table's rounds block. 'auto' overlaps them with training, so its own may be much shorter."
         text += " Synchronizing less often than recommended lets the workers' models diverge, which costs accuracy."
     return text
 

@@ -30,7 +30,7 @@ def shared_link_warning(before: Mapping[int, Report], now: Mapping[int, Report])
             continue
         if last.takes_fewer_steps:  # it pushes early, so its exchanges mostly wait for the others
             continue
-        if last.hides_exchange:
+        if last.server_link_suffices:
             return None
         first = before.get(rank, Report())
         exchanges = last.exchanges.count - first.exchanges.count

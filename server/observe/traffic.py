@@ -53,6 +53,7 @@ def _describe(first: Report, last: Report, remote_workers: int) -> str:
     return (
         f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
         f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}. To lower it, train fewer parameters, as with "
-        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too: with "
-        "--local-steps, add --local-steps-option sync_every=STEPS --local-steps-option auto_scale=true"
+        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too: set "
+        "sync_every=STEPS, delay=auto and auto_scale=true, and on unequal machines balance=true. With --local-steps, "
+        "put --local-steps-option before each"
     )

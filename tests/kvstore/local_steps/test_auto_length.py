@@ -132,7 +132,7 @@ def test_steps_of_varying_time_are_not_taken_for_background_work():
 
 
 def advice_on_links(machines):
-    """Return what each worker says, and whether the exchange counts as hidden."""
+    """Return what each worker says, and whether the first machine's link is free of blame."""
     job, said = Job(*machines), {}
     advisors = [Advisor(machine.schedule) for machine in machines]
     for _ in range(30):
@@ -141,18 +141,18 @@ def advice_on_links(machines):
             if text := advisor.slow_link(rank, speaker=0):
                 assert rank not in said
                 said[rank] = text
-    return said, advisors[0].hides_exchange()
+    return said, advisors[0].server_link_suffices()
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
 def test_a_worker_whose_link_harms_the_job_is_named(direction):
-    said, is_hidden = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
-    assert said.keys() == {0, 2} and not is_hidden
+    said, suffices = advice_on_links([Machine(), Machine(up=0.5), Machine(**{direction: 8}), Machine(up=0.5)])
+    assert said.keys() == {0, 2} and suffices
     assert "better off without worker 2" in said[0] and "in place of about 3" in said[0] and "this machine" in said[2]
 
 
 @pytest.mark.parametrize(
-    ("others", "is_hidden"),
+    ("others", "suffices"),
     [
         pytest.param([{"up": 0.8}] * 7, True, id="the exchange fits into a step"),
         pytest.param([{"up": 8}] * 7, False, id="all links are slow"),
@@ -162,8 +162,8 @@ def test_a_worker_whose_link_harms_the_job_is_named(direction):
         pytest.param([{"overhead": 3}, {}, {"up": 3}], True, id="the CPU needs long rounds anyway"),
     ],
 )
-def test_no_other_worker_is_named(others, is_hidden):
-    assert advice_on_links([Machine(), *(Machine(**costs) for costs in others)]) == ({}, is_hidden)
+def test_no_other_worker_is_named(others, suffices):
+    assert advice_on_links([Machine(), *(Machine(**costs) for costs in others)]) == ({}, suffices)
 
 
 def test_a_straggler_does_not_lengthen_the_rounds():

@@ -36,7 +36,7 @@ def test_the_wait_of_balanced_workers_is_not_blamed_on_the_link():
 
 
 def test_a_shared_link_that_short_rounds_hide_is_no_fault():
-    assert not warnings([0] + [2] * 7, 10, 35, hides_exchange=True)
+    assert not warnings([0] + [2] * 7, 10, 35, server_link_suffices=True)
 
 
 def test_the_traffic_is_told_once_if_any_leaves_the_machine():
