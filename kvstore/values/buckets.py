@@ -17,7 +17,6 @@ from torch import Tensor
 T = TypeVar("T")
 
 BUCKET_BYTES = 1 << 24
-CPU = torch.device("cpu")
 
 
 def buckets(items: Iterable[tuple[T, Hashable, int]]) -> Iterator[list[T]]:
@@ -62,7 +61,8 @@ def moved(items: Iterable[tuple[T, Tensor, torch.device]], pinned: bool = False)
 
 def on_host(items: Iterable[tuple[T, Tensor]], pinned: bool = False) -> Iterator[tuple[T, Tensor]]:
     """`moved` to the CPU, for pairs of a label and a tensor."""
-    return moved(((label, tensor, CPU) for label, tensor in items), pinned)
+    host = torch.device("cpu")
+    return moved(((label, tensor, host) for label, tensor in items), pinned)
 
 
 def copy_all(pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
@@ -87,5 +87,5 @@ def _move(tensors: Sequence[Tensor], device: torch.device, pinned: bool) -> list
     if len(tensors) == 1:
         return [tensors[0].to(device)]
     flat = pack(tensors, pinned=tensors[0].is_cpu and device.type == "cuda")
-    arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device == CPU)
+    arrived = torch.empty_like(flat, device=device, pin_memory=pinned and flat.is_cuda and device.type == "cpu")
     return unpack(arrived.copy_(flat), tensors)

@@ -25,10 +25,10 @@ def say(*words):
     os.write(1, (" ".join(map(str, words)) + "\n").encode())
 
 
-def wait_for_signal(step):
+def wait_for_signal(step, has_arrived=is_ending):
     if step == int(sys.argv[2]):
         say("waits:", os.getpid(), *(child.pid for child in multiprocessing.active_children()))
-        while not is_ending():
+        while not has_arrived():
             time.sleep(0.01)
 
 
@@ -46,7 +46,8 @@ def in_every_step(model):
         optimizer.zero_grad()
         model(inputs).square().mean().backward()
         optimizer.step()
-        wait_for_signal(step + 1)
+        # The signal's thread may ask for the checkpoint a moment after `is_ending`, which would move it by a step.
+        wait_for_signal(step + 1, lambda: is_ending() and kv.checkpoints._writer.is_urgent)
 
 
 def in_replicas(model):
