@@ -44,7 +44,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
 }
 
 LAYERS = (
-    ("errors", "torch_internals"),
+    ("errors", "torch_internals", "wording"),
     ("shared_types", "units"),
     ("validation",),
     ("config",),

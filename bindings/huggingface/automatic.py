@@ -17,8 +17,9 @@ from kvstore.bindings.huggingface.internals import before_any_training, callback
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
 from kvstore.config import ENVIRONMENT
 from kvstore.errors import ConfigError
-from kvstore.local_steps.launch_options import OPTION, decode_options
+from kvstore.local_steps.launch_options import decode_options
 from kvstore.runtime.attachment import TRAINER_FOUND
+from kvstore.wording import OPTION
 
 _LOCK_FILE = "_gradkv.lock"  # `push_to_hub` skips names that begin with an underscore
 _seen: WeakSet[Any] = WeakSet()

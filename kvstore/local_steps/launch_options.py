@@ -14,8 +14,8 @@ from kvstore.errors import ConfigError, nearest_first
 from kvstore.local_steps.outer import Merge, outer_optimizer, with_auto_scale
 from kvstore.local_steps.settings import check_delay, check_outlier_factor, deadline_seconds, sync_interval
 from kvstore.validation import convert_value
+from kvstore.wording import OPTION
 
-OPTION = "--local-steps-option"
 DEFAULTS = {"sync_every": "auto", "delay": "auto", "share_data": True}
 _TYPES: dict[str, Any] = {
     **dict.fromkeys(("sync_every", "delay", "round_deadline", "compression_params", "exclude", "weight_copies"), Any),

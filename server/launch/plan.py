@@ -220,9 +220,9 @@ class Plan:
         given.pop(ENVIRONMENT["remote_workers"], None)
         if self.remote_workers:
             given = self._behind_gateway(process, given)
-        if process.role is Role.WORKER and self.local_steps:
+        if self.local_steps:  # the scheduler and the servers word their messages by it
             job |= environment_of(local_steps=self.local_steps)
-        return _with_sitecustomize(given | job)
+        return _with_sitecustomize(given | job) if process.role is Role.WORKER else given | job
 
     def _behind_gateway(self, process: Process, given: dict[str, str]) -> dict[str, str]:
         """Keep a local process on loopback. Gossip workers are the exception, since their peers connect directly."""

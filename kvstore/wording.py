@@ -1,0 +1,27 @@
+"""Words a remedy for the user who reads it: the author of a script, or someone who runs `launch --local-steps`."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+
+OPTION = "--local-steps-option"
+
+
+def is_unchanged_command() -> bool:
+    """Whether this process belongs to a job of `launch --local-steps`, whose user may have no script to edit."""
+    return bool(os.environ.get("KVSTORE_LOCAL_STEPS"))
+
+
+def setting(name: str, value: object) -> str:
+    """Return a setting of local steps as the user types it: `delay='auto'`, or `--local-steps-option delay=auto`."""
+    if not is_unchanged_command():
+        return f"{name}={value!r}"
+    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
+    return f"{OPTION} {shlex.quote(f'{name}={text}')}"
+
+
+def remedy(*, script: str, command: str) -> str:
+    """Choose between two remedies, of which the first needs a script."""
+    return command if is_unchanged_command() else script
