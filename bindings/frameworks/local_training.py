@@ -313,7 +313,7 @@ class LocalTraining(LifeCycle):
 
     def _restart(self, source: str, steps: int) -> None:
         log.warning(
-            "%s has no state of local steps: all replicas resume from rank 0's model, with a new outer optimizer",
+            "%s has no state of local steps: all replicas resume from worker 0's model, with a new outer optimizer",
             source,
         )
         self.local.restart(steps)

@@ -95,13 +95,13 @@ class LocalDisk:
             if not self._has_warned:
                 self._has_warned = True
                 log.warning(
-                    "rank %d cannot keep its own state, such as its optimizer's, on this machine, and would resume "
+                    "worker %d cannot keep its own state, such as its optimizer's, on this machine, and would resume "
                     "without it: %s. %s chooses another directory", rank, error, STATE_DIR,
                 )  # fmt: skip
             return
         if not self._has_written:
             self._has_written = True
-            log.warning("rank %d keeps its own state in %s, on this machine's disk", rank, folder)
+            log.warning("worker %d keeps its own state in %s, on this machine's disk", rank, folder)
         for path in strays:
             with suppress(OSError):
                 shutil.move(path, folder / path.name)

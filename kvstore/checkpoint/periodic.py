@@ -64,7 +64,7 @@ class WorkerFile(NamedTuple):
         return _with_registered(read_checkpoint(self.path))
 
     def __str__(self) -> str:
-        return f"rank {self.rank}'s checkpoint of round {self.round}"
+        return f"worker {self.rank}'s checkpoint of round {self.round}"
 
 
 class PeriodicCheckpoint(NamedTuple):

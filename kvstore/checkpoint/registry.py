@@ -105,7 +105,7 @@ class Registry:
             return
         if missing := [entry.label for name, entry in entries.items() if entry.restore and name not in saved]:
             log.warning(
-                "%s has no state of %s for rank %d, which keeps its current state", source, ", ".join(missing), rank
+                "%s has no state of %s for worker %d, which keeps its current state", source, ", ".join(missing), rank
             )
         if entries:
             self.warn_of_unclaimed(source)

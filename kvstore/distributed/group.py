@@ -100,7 +100,7 @@ class StoreGroup(Group):
         with self._locked():
             for sender, size in sizes.items():
                 turn = self._turns[sent_topic, self._round] + 1
-                parcel = f"{topic} (from rank {sender}, round {self._round}, call {turn})"
+                parcel = f"{topic} (from worker {sender}, round {self._round}, call {turn})"
                 is_sender = data is not None and sender == self.rank
                 if data is not None and is_sender:
                     with self._calls.showing(f"sending {topic}", size):

@@ -10,6 +10,7 @@ from kvstore.compression.sent_share import share_of
 from kvstore.distributed.key import DistKey
 from kvstore.distributed.worker import WorkerStateMachine
 from kvstore.network.report import Exchanges, KeyGroup, Report
+from kvstore.runtime.member import LEAVING
 from kvstore.values.dtypes import is_float
 from kvstore.values.keys import group_names
 from kvstore.values.magnitude import LeftOut
@@ -38,9 +39,9 @@ class Reporter:
         self._next = 0.0
 
     def __call__(self) -> Report | None:
-        """Return the report of now, None if it is too early for another one."""
+        """Return the report of now, None if it is too early for another one. The last one is always made."""
         began = time.monotonic()
-        if began < self._next:
+        if began < self._next and self._state_machine.member.state is not LEAVING:
             return None
         report = self._made(began)
         now = time.monotonic()
@@ -71,6 +72,7 @@ class Reporter:
             peak_bandwidth=session.peak_bandwidth if session else 0.0,
             takes_fewer_steps=self._participation.takes_fewer_steps,
             server_link_suffices=self._participation.server_link_suffices,
+            samples=self._participation.samples, first_step=self._participation.first_step,
         )  # fmt: skip
 
 

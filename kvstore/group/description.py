@@ -44,7 +44,7 @@ class Subject(StrEnum):
 
 _REMEDIES = {
     Subject.CONFIGURATION: "Use the same model and adapter settings, and number the labels in a sorted order",
-    Subject.WEIGHTS: "Load the same base model, and call torch.manual_seed(0) before you create it and its adapters",
+    Subject.WEIGHTS: "Load the same base model, and seed it and its adapters, by the tool's seed or torch.manual_seed",
     Subject.DATA: "Use the same files and tokenizer, seed every split and shuffle, and number labels in a sorted order",
 }
 

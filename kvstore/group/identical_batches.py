@@ -19,6 +19,7 @@ from typing import TypeAlias
 
 from kvstore.errors import listed_ranks
 from kvstore.shared_types import Key
+from kvstore.wording import remedy, setting
 
 Fingerprints: TypeAlias = dict[str, list[float]]
 """One worker's fingerprints, by `push_name`."""
@@ -43,11 +44,15 @@ def identical_batches_warning(workers: Mapping[int, Fingerprints]) -> str:
     named = [f"workers {listed_ranks(ranks)}" for ranks in groups[:_GROUPS_SHOWN]]
     if not named:
         return ""
+    advice = remedy(
+        script="Pass share_data=True to a framework's callback, or with local steps call local.share_data(loader). "
+        "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a "
+        "store, use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK",
+        command=f"Use {setting('share_data', True)}, or give each machine data or a data_seed of its own",
+    )
     return (
         f"{'; '.join(named)} sent identical updates: they probably train on the same batches, and together do the work "
-        "of one. Pass share_data=True to a framework's callback, or with local steps call local.share_data(loader). "
-        "Otherwise shard the data by rank, as DistributedSampler does, or add the rank to the data's seed. With a "
-        "store, use kv.rank and kv.num_workers: `gradkv launch` and `join` do not set RANK"
+        f"of one. {advice}"
     )
 
 

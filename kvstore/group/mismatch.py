@@ -47,7 +47,7 @@ def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> Mi
     """The error of a worker that has joined a running job with another value."""
     own, agreed = differences([value, job_value])
     return MismatchError(
-        f"rank {rank} has joined a running job, and {topic} differ from the job's: it has {own}, but the job has "
+        f"worker {rank} has joined a running job, and {topic} differ from the job's: it has {own}, but the job has "
         f"{agreed}. Start it with the job's values",
         rank=rank,
     )

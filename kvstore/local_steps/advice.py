@@ -9,6 +9,7 @@ from kvstore.local_steps.overlap import AutoDelay
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.slow_links import harmful_links
 from kvstore.local_steps.time_split import TimeSplit
+from kvstore.wording import setting
 
 HINT_SHARE = 0.1
 HINT_AFTER_SECONDS = 30.0
@@ -108,7 +109,7 @@ class Advisor:
         has_few_rounds = min(length, steps) >= LONG_ROUND and steps < FEW_ROUNDS * length
         if self._has_reported_few_rounds or workers < 2 or not has_few_rounds:
             return None
-        remedy = "Use sync_every='auto', or train longer"
+        remedy = f"Use {setting('sync_every', 'auto')}, or train longer"
         if self._schedule.length_adapts:
             if self._schedule.time.training_seconds < HINT_AFTER_SECONDS:
                 return None  # a tiny model's rounds have many steps on any link
@@ -161,6 +162,6 @@ class BlockingHint:
             return None
         self._is_given = True
         return (
-            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: delay='auto' overlaps them "
-            "with training. If they wait for a slower worker, use balance=True"
+            f"rounds have blocked training for {100 * blocked / total:.0f} % of the time: {setting('delay', 'auto')} "
+            f"overlaps them with training. If they wait for a slower worker, use {setting('balance', True)}"
         )

@@ -6,6 +6,7 @@ from kvstore.local_steps.scaling import Scaling, count_machines, scaling_for
 from kvstore.local_steps.time_split import LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
+from kvstore.wording import setting
 
 MARKED_RATIO = 1.3
 MARKED_MOMENTUM = 0.15
@@ -83,5 +84,5 @@ def _describe(scaling: Scaling | str) -> str:
     return (
         f"auto_scale for {scaling.machines:.3g} machines, counted by speed: learning rate x {scaling.lr_factor:.2f}, "
         f"Adam's beta1 to the power {scaling.beta1_power}, outer momentum {scaling.outer_momentum:.2f}. Keep the "
-        "learning rate that suits one machine, or set auto_scale=False"
+        f"learning rate that suits one machine, or set {setting('auto_scale', False)}"
     )

@@ -78,6 +78,10 @@ class CatchUp:
                 piggyback.after_round()
 
         if not is_joiner:
-            log.warning("rank %d was late for a round at step %d, and continues at step %d", kv.rank, steps, new_steps)
+            text = "worker %d was late for a round at step %d, and continues at step %d"
+            log.warning(text, kv.rank, steps, new_steps)
+        elif position is None or not position.final:
+            kv.participation.first_step = new_steps
+            log.warning("worker %d begins to train at step %d", kv.rank, new_steps)
         keeps_step = initial_checksum is not None and new_steps == steps and initial_checksum == fragments.checksum()
         return Entry(new_steps, is_final=position is not None and position.final, keeps_step=keeps_step)

@@ -25,6 +25,7 @@ from kvstore.torch_internals import for_each
 from kvstore.values.arrays import torch_tensor
 from kvstore.values.contribution import DevicePseudoGradient
 from kvstore.values.dtypes import NDArray
+from kvstore.wording import setting
 
 log = logging.getLogger("kvstore")
 
@@ -124,7 +125,7 @@ def _has_room(device: torch.device, needed: int) -> bool:
         return True
     log.warning(
         "rounds on %s would take %.2f GB, more than half of its free %.2f GB, so they copy the weights to the host "
-        "instead. cpu_offload=True does so without this warning", device, needed / 1e9, free / 1e9,
+        "instead. %s does so without this warning", device, needed / 1e9, free / 1e9, setting("cpu_offload", True),
     )  # fmt: skip
     return False
 

@@ -35,6 +35,7 @@ from kvstore.values.arrays import host_view, is_immutable
 from kvstore.values.contribution import Contribution, DevicePseudoGradient, PseudoGradient
 from kvstore.values.dtypes import NDArray
 from kvstore.values.magnitude import MIN_WORKERS, Magnitude
+from kvstore.wording import remedy
 
 if TYPE_CHECKING:
     from kvstore.local_steps.device import DeviceWeights
@@ -360,9 +361,13 @@ def pull_targets(fragments: Iterable[Fragment]) -> dict[Key, NDArray]:
 
 def _non_finite_weights(error: NonFiniteError) -> NonFiniteError:
     """The store's advice on a non-finite gradient, to continue, does not hold for weights."""
+    advice = remedy(
+        script="The servers keep the last synchronized model. To continue, restore that worker's weights and its inner "
+        "optimizer's state, for example from a checkpoint",
+        command="Lower the learning rate, or train in bf16 or float32 instead of fp16",
+    )
     text = (
-        f"the weights {error.key!r} of rank {error.rank} contain NaN or infinity, so all ranks skip this round. "
-        "The servers keep the last synchronized model. To continue, restore that rank's weights and its inner "
-        "optimizer's state, for example from a checkpoint"
+        f"the weights {error.key!r} of worker {error.rank} contain NaN or infinity, so all workers skip this round. "
+        f"{advice}"
     )
     return NonFiniteError(text, **error.facts)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from kvstore.errors import ConfigError, OperationTimeoutError
 from kvstore.local_steps.diloco import LocalSteps
 from kvstore.shared_types import LAST_STEP_TOPIC
+from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
 
@@ -61,7 +62,7 @@ class LastStep:
                 break
             if not self.is_early:
                 self.is_early = True
-                text = "rank %d has ended its loop at step %d, and asks the others to stop after their next round"
+                text = "worker %d has ended its loop at step %d, and asks the others to stop after their next round"
                 log.warning(text, self._kv.rank, local.steps)
             if local.round_deadline is not None:  # following the heartbeats, it could be late for every round
                 target = local._schedule.grid.next_start(target - 1)
@@ -81,7 +82,7 @@ class LastStep:
             step = furthest
             if any(schedule.last_start(fragment, step) > local.steps for fragment in range(schedule.fragments)):
                 raise ConfigError(
-                    f"rank {self._kv.rank} has given up its training at step {local.steps} to begin another, but the "
+                    f"worker {self._kv.rank} has given up its training at step {local.steps} to begin another, but the "
                     "other workers train on, so it has to leave the job. If it ran out of memory, as under "
                     "auto_find_batch_size, start it again with a smaller batch size"
                 )
@@ -94,5 +95,6 @@ class LastStep:
         try:
             steps = self._kv.group_at_round(deadline).all_gather(step, f"{LAST_STEP_TOPIC}{step} ({call})", int)
         except OperationTimeoutError as error:
-            raise OperationTimeoutError(f"{error}. Call finish() on every rank", **error.facts) from None
+            advice = remedy(script="Call finish() on every rank", command="See that worker's output")
+            raise OperationTimeoutError(f"{error}. {advice}", **error.facts) from None
         return int(max([step, *steps.values()]))

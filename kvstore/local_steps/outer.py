@@ -141,13 +141,13 @@ def outer_optimizer(
         merge = convert_value(merge, Merge, "outer_merge", "LocalSteps")
     if (codec := _codec_with_error_feedback(compression_params)) and momentum:
         allowed = (
-            "{'type': 'auto'} or another codec without error feedback, or momentum=0: this codec delays part of "
+            "'auto' or another codec without error feedback, or outer_momentum=0: this codec delays part of "
             "each update by several rounds, and the outer momentum amplifies it, which ruins training"
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)
     if codec and merge not in (None, "mean"):
         allowed = (
-            "{'type': 'auto'} or another codec without error feedback, or outer_merge='mean': this codec delays part "
+            "'auto' or another codec without error feedback, or outer_merge='mean': this codec delays part "
             f"of each update, and the parts no longer add up to the update after the {merge} merge"
         )
         raise wrong_parameter("LocalSteps", "compression_params", codec, allowed)

@@ -16,6 +16,7 @@ from kvstore.local_steps.settings import Delay
 from kvstore.local_steps.time_split import Flight, LapTimer, TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.values.dtypes import NDArray
+from kvstore.wording import setting
 
 STALENESS_DIVISOR = 3
 """A result that is a third of `sync_every` late costs little accuracy, and one that is a whole round late much."""
@@ -103,5 +104,5 @@ class AutoDelay(Piggyback):
         return (
             f"a round takes as long as {max(durations)} steps, and delay='auto' overlaps at most {self._longest} of "
             f"them with training, a third of sync_every={self._sync_every}. Training waits for the rest: "
-            f"sync_every={enough} or more would hide the rounds"
+            f"{setting('sync_every', enough)} or more would hide the rounds"
         )

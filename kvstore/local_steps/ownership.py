@@ -10,6 +10,7 @@ from kvstore.errors import ConfigError
 from kvstore.local_steps.outer import is_auto_scaled, is_default
 from kvstore.optimizer.spec import OptimizerSpec
 from kvstore.store import KVStore
+from kvstore.wording import setting
 
 _OWNERS: WeakKeyDictionary[KVStore, object] = WeakKeyDictionary()
 """For each store, the token of its owner. The owner itself would keep the store alive."""
@@ -34,7 +35,7 @@ def outer_obstacle(kv: KVStore, outer: OptimizerSpec) -> str | None:
     if not is_auto_scaled(outer):
         return "it needs the default outer optimizer, and a codec without error feedback"
     if is_default(outer) and not is_auto_scaled(kv.server_optimizer()):
-        return "the job's checkpoint was trained without it. Set auto_scale=True to turn it on"
+        return f"the job's checkpoint was trained without it. Set {setting('auto_scale', True)} to turn it on"
     return None
 
 

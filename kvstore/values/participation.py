@@ -24,6 +24,10 @@ class Participation:
     """Whether `balance` has given it fewer steps than the fastest worker. Its reports say so."""
     server_link_suffices = False
     """Whether its local steps would gain little from a faster link at the servers. Its reports say so."""
+    samples = 0
+    """How many samples of shared data it has trained on, or batches if those are shared whole. Its reports say so."""
+    first_step: int | None = None
+    """The step at which it began to train, if it has joined a running job. Its reports say so."""
 
     @property
     def job_step(self) -> int | None:

@@ -289,7 +289,7 @@ class RemoteWorkers:
         self._withdraw(worker.node, 0, vacates=True)
         self._withdraw(worker.node, highest, vacates=True)
         worker.rank = 0
-        self._start(worker, "the job cannot start without a worker 0, so this machine takes that rank")
+        self._start(worker, "the job cannot start without a worker 0, so this machine becomes worker 0")
 
     def restart(self, exit: Exit) -> None:
         """Start a replacement for a worker that has exited, unless its `join` has given up the rank since."""

@@ -1,4 +1,4 @@
-"""On what workers spend their time, and for whom the others wait. Pure.
+"""On what workers spend their time, for whom the others wait, and how they have shared the samples. Pure.
 
 A worker reports how long it was blocked, and how long its pushes were in flight. In a synchronous round the difference
 has two causes: waiting for the slowest worker's push, and then for the servers and the network. The slowest worker
@@ -11,9 +11,10 @@ waits for nobody, so the smallest difference is taken as the network's share for
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Report
 
 NOTABLE_SHARE = 0.1
@@ -63,3 +64,20 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
             slow[rank] = lost
     # A straggler hardly waits while the others do. If over a quarter of the workers look like that, none stands out.
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}
+
+
+def shares_text(processes: Sequence[ProcessStatus]) -> str:
+    """Return 'worker 0 trained on 62 % of the samples, worker 1 on 38 %', or '' if the job does not share its data."""
+    counts = sorted((process.rank, process.samples) for process in processes if process.samples)
+    if not counts:
+        return ""
+    total = sum(count for _, count in counts)
+    (first, share), *others = [(rank, _percent(count / total)) for rank, count in counts]
+    rest = "".join(f", worker {rank} on {part}" for rank, part in others)
+    return f"worker {first} trained on {share} of the samples{rest}"
+
+
+def _percent(share: float) -> str:
+    if share < 0.01:
+        return "under 1 %"
+    return "over 99 %" if 0.99 < share < 1 else f"{100 * share:.0f} %"

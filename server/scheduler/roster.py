@@ -66,6 +66,7 @@ class Slot:
         process: None until a process has registered for the slot with this scheduler.
         has_entered: the worker has pushed, so it takes part in rounds.
         report, activity: from its last heartbeat.
+        earlier_samples: those that the slot's earlier processes trained on.
         silence: for how many seconds it had been silent when it was lost.
         exit_code: known if the process or its launcher reported the exit. failed: the process itself did.
         replaced: its launcher is starting a replacement.
@@ -80,6 +81,7 @@ class Slot:
     identity: Identity | None = None
     has_entered: bool = False
     report: Report | None = None
+    earlier_samples: int = 0
     activity: Activity = Activity.BUSY
     silence: float = 0.0
     exit_code: int | None = None
@@ -104,6 +106,10 @@ class Slot:
     @property
     def endpoint(self) -> str:
         return (self.identity or Identity()).endpoint
+
+    @property
+    def samples(self) -> int:
+        return self.earlier_samples + (self.report.samples if self.report else 0)
 
     @property
     def last_seen(self) -> float:
@@ -150,8 +156,9 @@ class Slot:
         identity = self.identity or Identity()
         age = max(0.0, now - self.last_seen)
         return ProcessStatus(
-            self.role, self.rank, str(state), age, self.endpoint, identity.host, identity.pid, self.report, self.failed
-        )
+            self.role, self.rank, str(state), age, self.endpoint, identity.host, identity.pid, self.report, self.failed,
+            self.samples,
+        )  # fmt: skip
 
 
 @dataclass(eq=False)
@@ -199,6 +206,7 @@ class SlotTable:
         if event is Event.REPLACE:
             slot.incarnation += 1
             slot.has_entered = False
+            slot.earlier_samples = slot.samples
             slot.report = None
             slot.activity = Activity.BUSY
             slot.failed = False

@@ -133,7 +133,7 @@ class Declarations:
 
     def _timeout_error(self, message: messages.Declare) -> KVStoreError:
         keys = [entry.key for entry in message.entries if self._is_undefined(entry)]
-        text = f"rank 0 has not completed init or broadcast for {len(keys)} keys, first {keys[0]!r}"
+        text = f"worker 0 has not completed init or broadcast for {len(keys)} keys, first {keys[0]!r}"
         return OperationTimeoutError(text, key=keys[0])
 
 
@@ -152,7 +152,7 @@ def check_declaration(entry: KeyEntry, definition: KeyEntry, rank: int) -> None:
     """Raise ArrayError or MismatchError if a worker's view of a key differs from rank 0's."""
     if (definition.shape, definition.dtype) != (entry.shape, entry.dtype):
         raise ArrayError(
-            f"key {entry.key!r}: rank {rank} passed shape {entry.shape} and dtype {entry.dtype}, but rank 0 passed "
+            f"key {entry.key!r}: worker {rank} passed shape {entry.shape} and dtype {entry.dtype}, but worker 0 passed "
             f"{definition.shape} and {definition.dtype}",
             key=entry.key,
             rank=rank,

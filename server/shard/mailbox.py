@@ -48,7 +48,7 @@ class Mailbox:
             return b""
         if piece is None:
             raise ServerError(
-                f"rank {message.rank} asked for {message.parcel} too late: the other workers are at later "
+                f"worker {message.rank} asked for {message.parcel} too late: the other workers are at later "
                 "rounds. Restart this worker",
                 rank=message.rank,
             )

@@ -150,7 +150,7 @@ class PushPull:
     def _timeout_error(self, message: messages.Pull, entry: ChunkEntry) -> KVStoreError:
         found = self._with_value(entry)
         if found is None:
-            reason = "rank 0 has not initialized it"
+            reason = "worker 0 has not initialized it"
         else:
             updates, chunk = found
             reason = updates.waiting_text(chunk, message.rank, entry.round)

@@ -101,7 +101,7 @@ class SyncUpdates(Updates):
                 ranks.append(f"{missing}")
             else:
                 ranks.append(f"{missing}, which was lost")
-        return f"round {chunk.round + 1} is missing the push of rank {', '.join(ranks)}"
+        return f"round {chunk.round + 1} is missing the push of worker {', '.join(ranks)}"
 
     def restart_at(self, chunk: StoredChunk, number: int) -> None:
         chunk.done = Counter({JOINT: number})

@@ -163,7 +163,7 @@ class RegisteredState:
         elif self._checkpoints.lacks_own_checkpoint:
             self._restore_replacement(stateful, name, label)
         elif store.joined_at:
-            text = "rank %d resumes at round %d without the state of %s, which is not in its checkpoint"
+            text = "worker %d resumes at round %d without the state of %s, which is not in its checkpoint"
             log.warning(text, store.rank, store.joined_at, label)
 
     def _entry_name(self, name: str) -> str:
@@ -206,7 +206,7 @@ class RegisteredState:
         role = "joins the training" if self._checkpoints.elastic else "replaces a lost worker"
         # A joiner is expected to come without state. A worker of a resumed job is not.
         tell = log.info if self._checkpoints.elastic and self._store.replaces else log.warning
-        intro, (own, other) = f"rank {self._store.rank} {role}", self._latest_states
+        intro, (own, other) = f"worker {self._store.rank} {role}", self._latest_states
         for source, checkpoint in filter(None, (own, other if is_shareable(stateful) else None)):
             if name in checkpoint.registered:
                 deserialize_into(stateful, checkpoint.registered[name], f"the entry for {label} in {source}")

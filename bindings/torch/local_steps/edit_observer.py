@@ -20,6 +20,7 @@ from kvstore.bindings.torch.local_steps.worker import Worker
 from kvstore.bindings.torch.model.parameters import Change, Parameters
 from kvstore.errors import ConfigError
 from kvstore.store import KVStore
+from kvstore.wording import setting
 
 _ABSTAINS = -1
 """In place of the checksum in `Fact.FROZEN_EDIT`."""
@@ -186,8 +187,9 @@ class _FrozenObserver:
         elif store.rank in edits and not (self._abstains or self._worker.is_stale):
             other = next(rank for rank in edits if edits[rank] != edits[store.rank])
             raise ConfigError(
-                f"rank {store.rank} changed the frozen parameter {edited[0]!r}, but rank {other} did not "
-                "change the same ones: make the change on every rank, or pass those of one rank in `exclude`",
+                f"worker {store.rank} changed the frozen parameter {edited[0]!r}, but worker {other} did not "
+                "change the same ones: make the change on every worker, or exclude those that each has for itself, "
+                f"as with {setting('exclude', [edited[0]])}",
                 key=edited[0],
                 rank=store.rank,
             )

@@ -11,6 +11,7 @@ from kvstore.bindings.torch.internals import has_delayed_all_reduce
 from kvstore.bindings.torch.local_steps.wrappers import Wrappers, ranks_of
 from kvstore.bindings.torch.model.parameters import Exclude, Parameters, Source, named_tensors
 from kvstore.errors import ConfigError
+from kvstore.wording import setting
 from torch import Tensor, nn
 
 log = logging.getLogger("kvstore")
@@ -27,7 +28,7 @@ def parameters_of(model: Source, exclude: Exclude, ddp: Any) -> tuple[Parameters
     if names := _shared_names(parameters, outside):
         _warn(
             names, "so each rank keeps its own, as under DDP. Name them in `exclude` to silence this warning, or pass "
-            "exclude=() to share them between the ranks",
+            f"{setting('exclude', ())} to share them between the ranks",
         )  # fmt: skip
     ignored = [tensor for tensor in _ignored_by(ddps) if _shared_names(parameters, [tensor])]
     if names or ignored:

@@ -86,7 +86,7 @@ class Handover:
 
     def _load(self, state: Mapping[str, Any] | None, sender: int) -> bool:
         if state is None:
-            text = "rank %d did not get the frozen parameters from rank %d, and asks again with the next round"
+            text = "worker %d did not get the frozen parameters from worker %d, and asks again with the next round"
             log.warning(text, self._store.rank, sender)
             return False
         if frozen := state["frozen"]:
@@ -94,7 +94,7 @@ class Handover:
             self._frozen.load_state_dict(frozen | {"tensors": tensors})
         for number, module in self._modules().items():
             if number in state["modules"]:
-                source = f"the {type(module).__name__} of rank {sender}"
+                source = f"the {type(module).__name__} of worker {sender}"
                 deserialize_into(module, state["modules"][number].numpy(), source)
         self.is_stale = False
         self._own_requests.clear()

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from kvstore.bindings.torch.edits import Edits, FrozenEdits
 from kvstore.bindings.torch.local_steps.optimizers import InnerOptimizers
 from kvstore.bindings.torch.model.parameters import Parameters
+from kvstore.wording import remedy, setting
 from torch.optim import Optimizer
 
 log = logging.getLogger("kvstore")
@@ -103,11 +104,16 @@ class ProcessEdits:
         if self._steps_since_optimizer < WARN_FROM or not self._warns_of_unobserved or not self._optimizers.are_given:
             return
         self._warns_of_unobserved = False
+        advice = remedy(
+            script="Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass",
+            command="If the command loads none during its training, pass",
+        )
         log.warning(
             "no optimizer that LocalSteps was given has updated the model in the last %d steps, so loaded weights may "
-            "go unnoticed. Call local.add_optimizer(optimizer) for a new optimizer. For a loop that has none, pass "
-            "detect_edits=False",
+            "go unnoticed. %s %s",
             self._steps_since_optimizer,
+            advice,
+            setting("detect_edits", False),
         )
 
     def _warn_of_untracked_parameters(self) -> None:
@@ -115,10 +121,15 @@ class ProcessEdits:
         if not untracked or self._warned_of_untracked:
             return
         self._warned_of_untracked = True
+        advice = remedy(
+            script="If the ranks share them, call local.rebind(model) on every rank. If each rank has its own, create "
+            "LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
+            command="Turn off the tool's setting that adds parameters during training, or outside of the model",
+        )
         log.warning(
             "the optimizer trains %d parameters that LocalSteps was not given, one of shape %s, so they differ "
-            "between ranks. If the ranks share them, call local.rebind(model) on every rank. If each rank has its "
-            "own, create LocalSteps with the whole model and name them in `exclude`, so that checkpoints have them",
+            "between workers. %s",
             len(untracked),
             tuple(untracked[0].shape),
+            advice,
         )

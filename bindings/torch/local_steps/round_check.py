@@ -8,13 +8,20 @@ from kvstore.bindings.torch.model.parameters import Parameters
 from kvstore.bindings.torch.weight_copies.copies import WeightCopies
 from kvstore.bindings.torch.weight_copies.undone import FEWEST_STEPS, Evidence, Sample, sample, weigh
 from kvstore.errors import ConfigError
+from kvstore.wording import remedy, setting
 
-_UNDONE = (
-    "the step after the round at step {step} has undone that round, so the replicas would train separate models. The "
-    "optimizer seems to have its own copy of the weights, such as float32 master weights. Pass it to LocalSteps as "
-    "optimizer=..., and name the copies with weight_copies='an entry of its state' or with "
-    "weight_copies={{parameter: copy}}. If there are none, pass weight_copies=()"
-)
+
+def _undone(step: int) -> str:
+    advice = remedy(
+        script="Pass it to LocalSteps as optimizer=..., and name the copies with weight_copies='an entry of its state' "
+        "or with weight_copies={parameter: copy}",
+        command=f"Choose another optimizer, or name the copies in its state with {setting('weight_copies', 'ENTRY')}",
+    )
+    return (
+        f"the step after the round at step {step} has undone that round, so the replicas would train separate models. "
+        f"The optimizer seems to have its own copy of the weights, such as float32 master weights. {advice}. If there "
+        f"are none, pass {setting('weight_copies', ())}"
+    )
 
 
 class RoundCheck:
@@ -81,7 +88,7 @@ class RoundCheck:
         if not self._tries:
             self.after_load()  # frees the samples
         if evidence.is_undone:
-            raise ConfigError(_UNDONE.format(step=self._link.steps), parameter="weight_copies")
+            raise ConfigError(_undone(self._link.steps), parameter="weight_copies")
 
     def _sample(self) -> Sample:
         safe = self._copies.accounted_for()

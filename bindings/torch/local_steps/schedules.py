@@ -258,7 +258,7 @@ class Schedules:
             return
         entry.has_warned = True
         log.warning(
-            "rank %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
+            "worker %d continues at the job's step %d, but its %s is at step %d of its own and may be behind: it does "
             "not step with each local.step(), and no worker that has taken all steps has reported its position",
             self._layout.rank, self._link.steps, type(entry.scheduler).__name__, entry.scheduler.last_epoch,
         )  # fmt: skip

@@ -271,7 +271,7 @@ class Worker:
         self.check_stale()
         stoppers = [rank for rank, stops in self.facts.received(Fact.STOP).items() if stops]
         if stoppers:
-            log.warning("the job stops at step %d, because rank %d has ended its loop", self.steps, stoppers[0])
+            log.warning("the job stops at step %d, because worker %d has ended its loop", self.steps, stoppers[0])
         self._local.catch_up(self._tensors())
         with self.schedule.idling():
             self._last_step.reach(idle_step)
@@ -304,7 +304,7 @@ class Worker:
         stale = tensors if self.is_stale else ()
         differed = equalize_workers(self.kvstore, tensors, "edited frozen parameters", tensors, stale)
         if differed and self.kvstore.rank == 0:
-            text = "the ranks set %r, or other frozen tensors, to different values: all ranks use rank 0's"
+            text = "the workers set %r, or other frozen tensors, to different values: all use worker 0's"
             log.warning(text, next(iter(tensors)))
         self._written.update(tensors)
         self._frozen.notes[_SETTLED] = sorted({*self._frozen.notes.get(_SETTLED, ()), *tensors})

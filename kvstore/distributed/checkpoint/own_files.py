@@ -85,7 +85,7 @@ class OwnFiles:
             return None
         if matched[self._rank] != self._rank:
             log.warning(
-                "rank %d loads the state that this machine has saved as rank %d", self._rank, matched[self._rank]
+                "worker %d loads the state that this machine has saved as worker %d", self._rank, matched[self._rank]
             )
         return visible[matched[self._rank]]
 
@@ -120,7 +120,7 @@ class OwnFiles:
         source = source_of(self._resumed)
         for rank in sorted(source.ranks().intersection(ranks)):
             with suppress(CheckpointError):
-                return f"rank {rank}'s checkpoint of round {self._resumed.round}", source.read_worker(rank)
+                return f"worker {rank}'s checkpoint of round {self._resumed.round}", source.read_worker(rank)
         return None
 
     def _is_confirmed_as_shared(self) -> bool:

@@ -209,7 +209,7 @@ class PeriodicWriter:
             log.warning("skipping the checkpoint of round %d: the previous one is still being written", number)
         elif self._state_machine.member.holds_model and not self._folder.is_dir():
             log.warning(
-                "skipping the checkpoint of round %d: rank %d cannot find the directory %s",
+                "skipping the checkpoint of round %d: worker %d cannot find the directory %s",
                 number,
                 self._rank,
                 self._folder,

@@ -47,14 +47,14 @@ class Restorer:
 
     def warn_of_own_file(self) -> None:
         if self.own_file_problem:
-            text = "rank %d is resuming without its local state (residuals, buffers, local optimizer state): %s"
+            text = "worker %d is resuming without its local state (residuals, buffers, local optimizer state): %s"
             log.warning(text, self._worker.rank, self.own_file_problem)
             self.own_file_problem = ""
 
     def warn_of_absent_ranks(self) -> None:
         for rank in sorted(self.source.ranks() - set(range(self._worker.num_workers))):
             log.warning(
-                "%s is not loaded, because this job has no rank %s: that worker's local state and residuals are lost. "
+                "%s is not loaded, because this job has no worker %s: its local state and residuals are lost. "
                 "To keep them, use the same number of workers that saved", self.source.worker_file(rank), rank,
             )  # fmt: skip
 

@@ -136,7 +136,7 @@ class Assigner:
         """Wait for rank 0's values, compare shape, dtype and settings with them, and learn where the keys lie."""
         for key in keys:
             key.first = self._placement.first.get(key.key, 0)
-        answers = self._send_declarations(f"rank 0's value of {listed(keys)}", keys, enters=enters)
+        answers = self._send_declarations(f"worker 0's value of {listed(keys)}", keys, enters=enters)
         self.positions = [declared.position for declared, _ in answers]
         by_name = {key.key: key for key in keys}
         for entry in (entry for declared, _ in answers for entry in declared.entries):

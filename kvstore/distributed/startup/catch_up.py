@@ -100,7 +100,7 @@ def steps_to_catch_up(
             break
         if stalled == STALLED_PASSES:
             text = (
-                f"the link of rank {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
+                f"the link of worker {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
                 f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or a larger sync_every"
             )
             if optional:

@@ -142,6 +142,10 @@ class LedgerPiggyback(Piggyback):
         if self._arrived is not None:
             self._arrived = _with_plan(self._arrived, self._planner.at_start(self._arrived, reports))
 
+    def count_samples(self, count: int) -> None:
+        """Add a step's samples to this worker's reports."""
+        self._kv.participation.samples += count
+
     def before_round(self) -> NDArray:
         self._arrived = None
         reader, row = self.reader, self.own[self._kv.rank]

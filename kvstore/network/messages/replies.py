@@ -49,7 +49,8 @@ class AskStatus(Tagged, frozen=True, kw_only=True, tag="ask_status"):
 
 class ProcessStatus(Entry, frozen=True):
     """What the scheduler knows of one process. `state`: joining, active, lost or left; of a gossip worker
-    that is active, its phase. `report`: its latest. `failed`: it is lost because it reported an error of its own."""
+    that is active, its phase. `report`: its latest. `failed`: it is lost because it reported an error of its own.
+    `samples`: the sum of `Report.samples` over all processes that have had its slot."""
 
     role: Role
     rank: Rank
@@ -60,6 +61,7 @@ class ProcessStatus(Entry, frozen=True):
     pid: Count
     report: Report | None = None
     failed: bool = False
+    samples: Count = 0
 
 
 class Status(Tagged, frozen=True, kw_only=True, tag="status"):

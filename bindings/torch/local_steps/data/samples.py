@@ -19,6 +19,7 @@ from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.sampling.progress import Plan
 from kvstore.local_steps.sampling.reader import Reader
 from kvstore.store import KVStore
+from kvstore.wording import remedy, setting
 
 log = logging.getLogger("kvstore")
 
@@ -101,6 +102,8 @@ class Samples:
         self._lead = self._last_lead = lead
         self._draw_until(self.per_step * self._replica.size)
         self._reader.train(self.per_step * self._replica.size)
+        if self._ledger is not None:
+            self._ledger.count_samples(self.per_step * self._replica.size)
 
     @contextmanager
     def round(self, step: int) -> Iterator[None]:
@@ -142,10 +145,11 @@ class Samples:
 def warn_if_elastic(store: KVStore) -> None:
     """Call it at the first step of a script without an `ElasticSampler`. One worker that began the job warns."""
     if store.checkpoints.elastic and store.rank == store.workers[0] and not store.replaces:
-        log.warning(
-            "this elastic job does not share its data. Pass share_data=True to a framework's LocalStepsCallback, or "
-            "call local.share_data(loader), unless each worker samples from all of the data with a seed of its own. "
-            "Do not shard the data by rank and num_workers: num_workers counts all %d slots (--max-workers), so the "
-            "shares of vacant slots would stay unread",
-            store.num_workers,
+        advice = remedy(
+            script="Pass share_data=True to a framework's LocalStepsCallback, or call local.share_data(loader), unless "
+            "each worker samples from all of the data with a seed of its own. Do not shard the data by rank and "
+            f"num_workers: num_workers counts all {store.num_workers} slots (--max-workers), so the shares of vacant "
+            "slots would stay unread",
+            command=f"Give each machine data or a data_seed of its own, or use {setting('share_data', True)}",
         )
+        log.warning("this elastic job does not share its data. %s", advice)
