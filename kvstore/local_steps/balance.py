@@ -39,6 +39,7 @@ class Balancer(Piggyback):
         exchange, fragments: as in `Speeds`. The owner keeps them up to date.
         end, ends_epoch, intervals: no worker skips the job's last step, the end of an epoch, or a multiple of an
             interval. These are the *common steps*, at which scripts evaluate and save.
+        intervals_at: that of the `Plan`, for the intervals below 1, which are shares of the job.
         standby_rounds: for how many rounds in a row this worker has taken no step.
     """
 
@@ -47,7 +48,8 @@ class Balancer(Piggyback):
         self.allows_standby = False
         self.exchange = 0.0
         self.fragments = 1
-        self.intervals: set[int] = set()
+        self.intervals: set[float] = set()
+        self.intervals_at: Callable[[int, float], int] = lambda step, share: 0
         self.ends_epoch: Callable[[int], bool] = lambda step: False
         self.end: int | None = None
         self.standby_rounds = 0
@@ -82,7 +84,12 @@ class Balancer(Piggyback):
         return next(filter(self.is_common_step, range(steps + 1, following)), following)
 
     def is_common_step(self, step: int) -> bool:
-        return step == self.end or self.ends_epoch(step) or any(step % interval == 0 for interval in self.intervals)
+        return step == self.end or self.ends_epoch(step) or any(self._ends(one, step) for one in self.intervals)
+
+    def _ends(self, interval: float, step: int) -> bool:
+        if interval < 1:
+            return self.intervals_at(step, interval) > self.intervals_at(step - 1, interval)
+        return step % interval == 0
 
     def after_catch_up(self) -> None:
         """Do not count the time so far, in which this worker was starting or stalled."""

@@ -189,6 +189,7 @@ class Schedule:
         return starts, is_last_chance or step >= start + self.delay_at(step)
 
     def note_round(self, flight: Flight) -> None:
+        self.time.note_round(flight)
         if self.auto is not None:
             self.auto.note_round(flight)
 

@@ -32,6 +32,10 @@ class TimeSplit:
 
     Attributes:
         waited_seconds: the part of `blocked_seconds` that was spent waiting for results. The rest is CPU overhead.
+        straggler_seconds: the part of `waited_seconds` in which the servers waited for another worker.
+        last_idle: the `idle_seconds` of the last round.
+        least_idle: the least `last_idle` of all workers, which the caller sets. The slowest worker waits for no other,
+            so this is the time of the network and the servers. The scheduler divides the time in the same way.
         steps, own_steps: the job's and this worker's, which differ under `balance`. The caller counts them.
         is_overlapped: whether a round is pending. The caller sets it within a block.
         shortest_step: in seconds. The mean of the first steps would include compilation and allocations.
@@ -41,6 +45,10 @@ class TimeSplit:
         self.training_seconds = 0.0
         self.blocked_seconds = 0.0
         self.waited_seconds = 0.0
+        self.straggler_seconds = 0.0
+        self.last_idle = 0.0
+        self.least_idle = math.inf
+        self._last_wait = 0.0
         self.steps = 0
         self.own_steps = 0
         self.is_overlapped = False
@@ -74,6 +82,14 @@ class TimeSplit:
     def note_wait(self, seconds: float) -> None:
         """It counts when the block ends, so that both fall into the same lap."""
         self._waited_in_block += seconds
+        self._last_wait = seconds
+
+    def note_round(self, flight: Flight) -> None:
+        """Call it for each round that the last wait was for."""
+        self.last_idle = flight.idle_seconds
+        for_stragglers = min(max(flight.idle_seconds - self.least_idle, 0.0), self._last_wait)
+        self.straggler_seconds += for_stragglers
+        self._last_wait -= for_stragglers
 
     def unblock(self, now: float) -> None:
         self._depth -= 1

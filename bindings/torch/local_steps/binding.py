@@ -269,13 +269,18 @@ class LocalSteps:
             pseudo-gradients before and after compression, the bytes received, and the time by which rounds delayed
             training, including compression and stragglers. Since the constructor returned, this process has taken
             'steps_per_second', and has spent the 'training_share' of its time outside of rounds.
+            'total' also has 'straggler_seconds', the part of 'wait_seconds' that was spent waiting for other workers.
         """
         seconds = time.monotonic() - self._steps.began
         return {
             "rounds": self._link.status.rounds,
             "steps_per_second": self._steps.steps_taken / seconds,
             "training_share": 1 - self._steps.wait_seconds / seconds,
-            "total": {**self._link.status.byte_counts, "wait_seconds": self._steps.wait_seconds},
+            "total": {
+                **self._link.status.byte_counts,
+                "wait_seconds": self._steps.wait_seconds,
+                "straggler_seconds": self._link.status.straggler_seconds,
+            },
         }
 
     def first_replica_value(self, value: Any, topic: str) -> Any:
@@ -288,6 +293,16 @@ class LocalSteps:
         if values is not None and not values.is_late:
             first = values[values.root]
         return self._layout.replica.leader_value(first)
+
+    def set_final_note(self, note: Any) -> None:
+        """Have `finish` send this value, which must fit JSON, to all replicas. It is for the framework bindings."""
+        if self._link.worker is not None:
+            self._link.worker.final_state.note = note
+
+    def final_notes(self) -> dict[int, Any]:
+        """Return the notes of the last `finish` by replica. All have the first one's model. Every process calls it."""
+        notes = {} if self._link.worker is None else self._link.worker.final_state.notes
+        return dict(self._layout.replica.leader_value(list(notes.items())))
 
     def add_optimizer(self, *optimizers: Optimizer) -> None:
         """Give inner optimizers that were created later, before their first step. Not a collective.

@@ -6,6 +6,8 @@ data, and so do some frozen parameters, such as an EMA teacher's.
 
 from __future__ import annotations
 
+from typing import Any
+
 from kvstore.bindings.torch.checkpoint.local_steps_per_process import shared_buffers
 from kvstore.bindings.torch.communication.horovod_api import equalize_workers
 from kvstore.bindings.torch.edits.modified import ModifiedFrozen
@@ -24,6 +26,10 @@ class FinalState:
         self._deadline = round_deadline if store.checkpoints.workers_replaceable else None
         self._parameters = parameters
         self._modified = modified
+        self.note: Any = None
+        """A value that fits JSON, which `equalize` sends to all workers."""
+        self.notes: dict[int, Any] = {}
+        """Those of the last `equalize`, by rank. All workers have the weights of the first."""
 
     def equalize(self, is_stale: bool) -> list[str]:
         """Return the names of the frozen parameters and buffers that may have been overwritten. All workers call it.
@@ -43,6 +49,8 @@ class FinalState:
     def _changed_on_any_worker(self) -> list[str]:
         own = self._modified.find(exact=True)
         # The first collective after the last round. The later ones do not wait for a worker that misses its deadline.
-        by_rank = self._store.group_at_round(self._deadline).all_gather(own, "the end of training", set[str])
-        changed = set[str]().union(*by_rank.values())
+        group = self._store.group_at_round(self._deadline)
+        by_rank = group.all_gather((own, self.note), "the end of training", tuple[set[str], Any])
+        self.notes = {rank: note for rank, (_, note) in by_rank.items()}
+        changed = set[str]().union(*(names for names, _ in by_rank.values()))
         return [name for name in self._parameters.frozen if name in changed]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from enum import IntEnum
 
+from kvstore.local_steps.time_split import TimeSplit
 from kvstore.piggyback import Piggyback
 from kvstore.store import KVStore
 from kvstore.values.contribution import Exempt
@@ -22,6 +24,8 @@ class Fact(IntEnum):
     """A checksum of the names of the frozen parameters that the worker has edited."""
     STOP = 4
     """1 if the worker's loop has ended, and it waits for the others to finish; see `LastStep`."""
+    IDLE_MICROSECONDS = 5
+    """See `TimeSplit.last_idle`."""
 
 
 class RoundFacts(Piggyback):
@@ -44,6 +48,12 @@ class RoundFacts(Piggyback):
         """Stop sending a fact, and forget the values that were received."""
         self.set(fact, 0)
         self.result[:, fact] = 0
+
+    def compare_idle_times(self, time: TimeSplit) -> None:
+        """Call it before each round. A worker that is alone has no straggler."""
+        self.set(Fact.IDLE_MICROSECONDS, math.ceil(1e6 * time.last_idle))
+        measured = [value / 1e6 for value in self.received(Fact.IDLE_MICROSECONDS).values() if value]
+        time.least_idle = min(measured) if len(measured) > 1 else math.inf
 
     def received(self, fact: Fact) -> dict[int, int]:
         """Return the values of the workers that took part in the last completed round, by rank."""

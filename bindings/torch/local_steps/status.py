@@ -23,6 +23,7 @@ class WorkerStatus(msgspec.Struct, frozen=True):
     step_jumps: int = 0
     """How often the step count has moved ahead of the registered state, such as a learning-rate scheduler's."""
     byte_counts: dict[str, int] = {}
+    straggler_seconds: float = 0.0
     times_left_out: int = 0
     workers: tuple[int, ...] = ()
     should_stop: bool = False

@@ -125,7 +125,7 @@ class Worker:
         self.after_handover: Callable[[], object] | None = None
         self._attach_piggybacks()  # a collective, so it also holds all workers until the slowest has the model
         self._checkpoint_check = CheckpointCheck(store, self.facts)
-        self._final_state = FinalState(store, parameters, self._frozen.modified, self._local.round_deadline)
+        self.final_state = FinalState(store, parameters, self._frozen.modified, self._local.round_deadline)
 
         progress = self.registered_state.add_to_save(PROGRESS, self._trained_progress)
         if progress is not None:
@@ -176,6 +176,7 @@ class Worker:
             rounds=self._rounds,
             step_jumps=self._earlier_step_jumps + self._local.catch_ups,
             byte_counts=self._byte_counts,
+            straggler_seconds=self.schedule.time.straggler_seconds,
             times_left_out=self._times_left_out,
             workers=self._workers,
             should_stop=bool(self.facts.result[:, Fact.STOP].any()),
@@ -230,7 +231,7 @@ class Worker:
     def share_samples(self, size: int, seed: int, job_runs_loop: bool) -> None:
         self._local.share_samples(size, seed, job_runs_loop)
 
-    def add_interval(self, steps: int) -> None:
+    def add_interval(self, steps: float) -> None:
         self._local.intervals.add(steps)
 
     def before_first_step(self, has_registered_optimizer: bool) -> None:
@@ -294,7 +295,7 @@ class Worker:
         """Give all workers one `state_dict`, at the end of a run or at its beginning. All workers call it."""
         # A straggler's BatchNorm statistics or EMA teacher lag behind the weights.
         lags = self.is_stale or 2 * self.schedule.own_steps < self.schedule.length
-        self._written.update(self._parameters.tensors, self._final_state.equalize(lags))
+        self._written.update(self._parameters.tensors, self.final_state.equalize(lags))
         self.kvstore.checkpoints.steps.copy_again()  # a checkpoint of this very step gets the equal buffers
         self._checkpoint_check.check_now(self.kvstore.group_at_round())
 
@@ -428,6 +429,7 @@ class Worker:
         self.registered_state.release_checkpoints()
         self._excluded_state.release_checkpoints()
         self._handover.before_round()
+        self.facts.compare_idle_times(self.schedule.time)
         self.facts.set(Fact.STOP, self._last_step.is_early)
         self.description.forget_weights(self._frozen.modified.known)
 

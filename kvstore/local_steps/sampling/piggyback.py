@@ -248,6 +248,7 @@ class LedgerPiggyback(Piggyback):
             balancer.end = ledger.plan.end
             if self._planner.epochs is not None:
                 balancer.ends_epoch = ledger.ends_epoch
+                balancer.intervals_at = ledger.plan.intervals_at
         self._kv.checkpoints.user_state[LEDGER] = _encode(_saved(ledger))
 
     def _next_ledger(self) -> Ledger:

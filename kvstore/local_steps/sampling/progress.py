@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 
 
@@ -21,6 +23,13 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True):
     initial_steps: int
     throughput: int
     earlier: Plan | None = None
+
+    def intervals_at(self, step: int, share: float) -> int:
+        """Return how many intervals of this share of the job have ended. As in the Trainer, they are whole steps."""
+        position = self.initial_steps
+        if step < self.end:
+            position = min(round(self.initial_steps * self.samples_at(step) / self.end_samples), position - 1)
+        return position // math.ceil(share * self.initial_steps)
 
     def samples_at(self, step: int) -> float:
         if step >= self.end:

@@ -56,7 +56,10 @@ class Samples:
     def epochs_trained(self) -> float:
         """It exists under `LocalSteps.share_data`."""
         self._notice_store_load()
-        return self._reader.ledger.epochs_at(self._link.steps)
+        return self.epochs_at(self._link.steps)
+
+    def epochs_at(self, step: int) -> float:
+        return self._reader.ledger.epochs_at(step)
 
     @property
     def fewest_steps_per_epoch(self) -> int:

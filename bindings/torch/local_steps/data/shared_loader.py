@@ -132,6 +132,18 @@ class SharedLoader:
 
         return position
 
+    def epoch_at(self, step: int) -> float:
+        """Return the `epoch` of a step in the current round, for the framework bindings."""
+        return self._samples.epochs_at(step)
+
+    def count_intervals(self, share: float) -> Callable[[], int]:
+        """Return a function that counts the completed intervals of this share of `epochs`, for the framework bindings.
+
+        As after `LocalSteps.add_interval`, no straggler skips the end of one. Every process calls it.
+        """
+        self._link.run(lambda worker: worker.add_interval(share))
+        return lambda: self._samples.plan.intervals_at(self._link.steps, share)
+
     def set_epoch(self, epoch: int) -> None:
         """Does nothing: the job counts the epochs, and shuffles each."""
 
