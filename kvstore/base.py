@@ -68,7 +68,7 @@ class BaseStore(ABC):
 
     @property
     def joined_at(self) -> int:
-        """The round after which this worker joined the training; 0 in a new job.
+        """The round after which this worker joined the training; 0 in a new job, and in a later run of `LocalSteps`.
 
         Read it after `init` and before the first push, because on a replacement worker it follows `round`.
         """

@@ -28,7 +28,6 @@ from kvstore.bindings.torch.ddp.hook import CodecHook, codec_hook
 from kvstore.bindings.torch.ddp.job import JobChannel, RankInJob, find_job, job_to_average_over, rank_in_job
 from kvstore.bindings.torch.ddp.job_average import SHARD_THE_DATA, check_same_step
 from kvstore.bindings.torch.ddp.reducer import Reducer
-from kvstore.bindings.torch.description.job import accepts_mismatch
 from kvstore.bindings.torch.description.model import describe_configuration
 from kvstore.bindings.torch.description.optimizer import Hyperparameters
 from kvstore.bindings.torch.internals import comm_hook_name, parameter_groups, uncompiled
@@ -37,6 +36,7 @@ from kvstore.compression.policy import AUTO
 from kvstore.compression.registry import codec_fields
 from kvstore.errors import ConfigError, MismatchError, NotSupportedError
 from kvstore.group.description import Subject, compare_in
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.launchers.process_group import rank_and_size
 
 log = logging.getLogger("kvstore")

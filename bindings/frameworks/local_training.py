@@ -39,7 +39,7 @@ from kvstore.bindings.torch.local_steps import LocalSteps
 from kvstore.bindings.torch.local_steps.data.shared_loader import SharedLoader
 from kvstore.bindings.torch.model.parameters import Exclusion
 from kvstore.bindings.torch.model.sharding import independent_replicas
-from kvstore.errors import ParameterError, nearest_first
+from kvstore.errors import ConfigError, ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
 from kvstore.store import KVStore
 
@@ -190,6 +190,17 @@ class LocalTraining(LifeCycle):
             text = "the job's first worker resumes from no checkpoint, so %s is not used: the job is at step %d"
             log.warning(text, checkpoint, self.local.steps)
         return False
+
+    def check_last_step(self, last_step: int) -> None:
+        """Refuse a periodic checkpoint from beyond the framework's last step. `share_data` makes its own check."""
+        store, steps = self.local.kvstore, self.local.steps
+        if self.loader is not None or store.replaces or not store.joined_at:
+            return
+        if steps >= last_step + self.local.sync_every:  # with `balance`, a run ends at the next round
+            raise ConfigError(
+                f"the checkpoint is at step {steps}, but this run ends at step {last_step}: train for more steps, or "
+                "choose an empty --checkpoint-dir for a new training"
+            )
 
     @property
     def is_at_round(self) -> bool:

@@ -17,7 +17,7 @@ from kvstore.bindings.lightning.optimizer_state import OptimizerState
 from kvstore.bindings.lightning.packages import is_instance
 from kvstore.bindings.lightning.progress import JobProgress, batch_steps
 from kvstore.bindings.lightning.state import load_state, save_state
-from kvstore.bindings.lightning.stopping import check_same_end
+from kvstore.bindings.lightning.stopping import check_same_end, last_step_of
 from kvstore.bindings.torch.checkpoint.gather import equalize
 from kvstore.bindings.torch.checkpoint.registered import is_schedule
 from kvstore.bindings.torch.local_steps import LocalSteps
@@ -150,7 +150,7 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                 "which samples are left: pass ckpt_path, or create a new Trainer"
             )
         TRAINING_UNFINISHED.clear()
-        cycle.start(training)
+        cycle.start(training, run_name=str(trainer.default_root_dir))
         if cycle.local.group_spans_replicas:
             for name in cycle.uneven_settings:
                 raise ConfigError(
@@ -203,6 +203,8 @@ class LocalStepsCallback(CommunicationCallback[LocalTraining]):
                 initial_state.restore_schedules()
                 local.schedules.adopt(positions)
         else:
+            if not self._shares_data and (last_step := last_step_of(trainer)) is not None:
+                cycle.check_last_step(last_step)
             is_at_jobs_step = loaded is None and local.steps == 0
             internals.without_callback(self, load_state, trainer, saved)
 

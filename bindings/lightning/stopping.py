@@ -10,14 +10,18 @@ from kvstore.bindings.lightning.progress import batch_steps, steps_per_epoch
 from kvstore.errors import ConfigError, MismatchError
 
 
-def check_same_end(trainer: Any, cycle: LocalTraining) -> None:
-    """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step."""
+def last_step_of(trainer: Any) -> int | None:
     limits = []
     if trainer.max_steps >= 0:
         limits.append(math.ceil(trainer.max_steps / batch_steps(trainer)))
     if trainer.max_epochs >= 0 and (length := steps_per_epoch(trainer)) is not None:
         limits.append(trainer.max_epochs * length)
-    last_step = min(limits, default=None)
+    return min(limits, default=None)
+
+
+def check_same_end(trainer: Any, cycle: LocalTraining) -> None:
+    """Raise ConfigError unless all replicas, each of which counts its own epochs, have the same last step."""
+    last_step = last_step_of(trainer)
     try:
         cycle.check_settings({"last step": last_step})
     except MismatchError as error:

@@ -22,6 +22,7 @@ from kvstore.compression.policy import CompressionPolicy, warm_up
 from kvstore.config import Config
 from kvstore.distributed.calls import CallLock, Calls, lending
 from kvstore.distributed.checkpoint.interface import DistCheckpoints
+from kvstore.distributed.checkpoint.resume import Resumption
 from kvstore.distributed.checkpoint.server_state import set_values
 from kvstore.distributed.destination import Destination, avoid_overlap, result_of_pull
 from kvstore.distributed.exchange import Rounds
@@ -102,7 +103,6 @@ class DistStore(KVStore):
         self._checkpoints: DistCheckpoints = DistCheckpoints(
             config, state_machine, self._calls, self._settings, self._keys, self._opened, self._sync
         )
-        self._resumption = self._checkpoints.resumption
         self._participation = DistParticipation(
             self._calls, self._assigner, self._keys, self._opened, self._checkpoints.skip_missed,
             incarnation=self._member.incarnation,
@@ -137,7 +137,13 @@ class DistStore(KVStore):
 
     @property
     def joined_at(self) -> int:
-        return self.round if self.replaces else self._checkpoints.round_offset
+        if self.replaces:
+            return self.round
+        return self._checkpoints.round_offset if self._checkpoints.resuming else 0
+
+    @property
+    def _resumption(self) -> Resumption | None:
+        return self._checkpoints.resumption
 
     @property
     def num_workers(self) -> int:

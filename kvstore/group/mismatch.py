@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from kvstore.config import ALLOW_MISMATCH
 from kvstore.errors import MismatchError, listed_ranks
+from kvstore.validation import convert_value
 
 _CHARACTERS_COMPARED = 10_000
 _CHARACTERS_SHOWN = 300
 _VALUES_SHOWN = 8
+
+
+def accepts_mismatch() -> bool:
+    """Raises ParameterError."""
+    return bool(convert_value(os.environ.get(ALLOW_MISMATCH) or False, bool, ALLOW_MISMATCH, "the environment"))
 
 
 def abridged(value: str, characters: int = _CHARACTERS_COMPARED) -> str:

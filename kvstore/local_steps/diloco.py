@@ -37,6 +37,7 @@ from kvstore.local_steps.arrays import flatten, validate, write
 from kvstore.local_steps.outer import Merge, is_auto_scaled, outer_optimizer, with_auto_scale
 from kvstore.local_steps.ownership import check_owner
 from kvstore.local_steps.run import Phase, Run
+from kvstore.local_steps.run_order import begin_run
 from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import (
     OUTLIER_FACTOR,
@@ -95,6 +96,7 @@ class LocalSteps(Run):
         round_deadline: float | str | timedelta | None = None,
         outlier_factor: float | None = OUTLIER_FACTOR,
         cpu_offload: bool = False,
+        run_name: str | None = None,
         learning_rate: float | None = None,
         momentum: float | None = None,
     ) -> None:
@@ -129,6 +131,8 @@ class LocalSteps(Run):
             cpu_offload: True copies PyTorch weights from a GPU to the host in each round, and takes no device memory.
                 By default rounds run on the GPU if twice the weights, with a `delay` three times, fit into half of
                 its free memory. Workers may differ in this.
+            run_name: tells a script's training runs apart, such as the folds of a cross-validation. A script that
+                skips its finished runs can then resume a later one.
             every, learning_rate, momentum: aliases of `sync_every`, `outer_lr` and `outer_momentum`.
 
         Raises:
@@ -137,6 +141,7 @@ class LocalSteps(Run):
                 a merge other than the mean.
             ArrayError: an array is read-only or not floating-point.
             MismatchError: the workers' settings differ. Nothing has changed.
+            CheckpointError: the job has resumed from a checkpoint of a later training run.
         """  # fmt: skip
         check_store(kv)
         named = flatten(arrays)
@@ -159,6 +164,7 @@ class LocalSteps(Run):
 
         super().__init__(settings, time.monotonic)
         self.kvstore = kv
+        self._current_run = self._choose_run(run_name)
         self.catch_ups = 0
         """How often this worker has caught up, after it joined a running job or was late."""
         self.frozen: Container[Key] = ()
@@ -195,6 +201,7 @@ class LocalSteps(Run):
         as a step.
         """
         check_owner(self.kvstore, self._token)
+        self._current_run.has_trained = True
         if self._catch_up.is_behind:
             caught_up = self._enter_rounds(arrays)
             if caught_up is not None:
@@ -240,6 +247,7 @@ class LocalSteps(Run):
         With `balance`, `steps` first advances to the next round. Result and errors are as in `step`.
         """
         check_owner(self.kvstore, self._token)
+        self._current_run.has_trained = True
         workers = len(self.kvstore.workers)  # the others may leave after the last round
         with self._blocking():
             arrays = self._finish(arrays)
@@ -289,6 +297,8 @@ class LocalSteps(Run):
         steps = convert_value(steps, Count, "steps", "LocalSteps.restart")
         check_equal_on_all_ranks(self.kvstore, self._settings, list(flatten(arrays)))
         self._fragments.join()
+        if steps == 0:  # at a later step, checkpoints still describe the script's position by their step count
+            self._current_run = begin_run(self.kvstore, self._current_run.record.name)
         self.kvstore.checkpoints.user_state.pop(SCHEDULE, None)  # also in a resumed job
         del self._fragments, self._periodic, self._catch_up  # frees their copies of the model first
         self.start = self._begin(arrays)

@@ -7,6 +7,7 @@ from typing import Any
 
 from kvstore.local_steps.balance import Balancer
 from kvstore.local_steps.diloco import LocalSteps
+from kvstore.local_steps.run_order import CurrentRun, current_run
 from kvstore.local_steps.sampling.piggyback import LedgerPiggyback
 from kvstore.local_steps.schedule import Schedule
 from kvstore.shared_types import Key
@@ -65,6 +66,10 @@ class BoundLocalSteps(LocalSteps):
         self.frozen = frozen
         if self.ledger is not None and self.ledger.reader.ledger.plan is not None:
             self._advisor.last_step = self.ledger.reader.ledger.plan.end
+
+    def _choose_run(self, name: str | None) -> CurrentRun:
+        """A binding has begun the run already, if it reads the checkpoint before it creates this object."""
+        return current_run(self.kvstore) or super()._choose_run(name)
 
     def _set_up_balance(self) -> None:
         kv, schedule = self.kvstore, self._schedule

@@ -19,6 +19,7 @@ from kvstore.local_steps.fragment import Fragment
 from kvstore.local_steps.ownership import is_owner, keep_auto_scale, outer_obstacle, take_over
 from kvstore.local_steps.partition import Partition
 from kvstore.local_steps.periodic import PeriodicSteps
+from kvstore.local_steps.run_order import CurrentRun, begin_run, check_job_is_at
 from kvstore.local_steps.schedule import Schedule
 from kvstore.local_steps.settings import Settings
 from kvstore.local_steps.step_count import steps_after
@@ -52,10 +53,14 @@ class Run:
     catch_ups: int
     times_left_out: int
     recovery: str
+    _current_run: CurrentRun
 
     def __init__(self, settings: Settings, clock: Callable[[], float]) -> None:
         self._settings = settings
         self._clock = clock
+
+    def _choose_run(self, name: str | None) -> CurrentRun:
+        return begin_run(self.kvstore, name)
 
     def _begin(self, arrays: Mapping[Any, Any]) -> Mapping[Any, Any]:
         """Set up a run, and return the weights that it starts from."""
@@ -258,6 +263,8 @@ class Run:
         self._periodic.checkpoints.discard()
         with held(), self._blocking(), self._waiting():
             entry = self._catch_up.enter(self._schedule.steps, self._schedule.length_adapts)
+            if self.kvstore.replaces and self.catch_ups == 0:
+                check_job_is_at(self.kvstore, self._current_run)
             self.catch_ups += 1
             self._schedule.move_to(entry.steps)
             self._entered_at_finish = entry.is_final

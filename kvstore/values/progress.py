@@ -72,7 +72,9 @@ SCHEDULE = "gradkv/round length"
 """Another: JSON with the choice of `sync_every="auto"`."""
 DESCRIPTION = "gradkv/description"
 """Another: JSON with the description of the model, the data and the optimizer."""
-_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION)
+TRAINING_RUN = "gradkv/training run"
+"""Another: JSON that says which of the script's training runs this is."""
+_OWN = (LAST_ROUND, LEDGER, SCHEDULERS, SCHEDULE, DESCRIPTION, TRAINING_RUN)
 
 
 def without_own(state: Mapping[str, int | float | str]) -> UserState:
@@ -82,7 +84,9 @@ def without_own(state: Mapping[str, int | float | str]) -> UserState:
 
 def replaced_user_state(old: Mapping[str, int | float | str], new: object) -> UserState:
     """Return `new` after `check_user_state`, with the hidden entries of `old` unless it has its own."""
-    return {name: value for name, value in old.items() if name in _OWN} | check_user_state(new)
+    checked = dict(check_user_state(new))
+    checked.pop(TRAINING_RUN, None)  # a run that loads another's checkpoint keeps its place in the script
+    return {name: value for name, value in old.items() if name in _OWN} | checked
 
 
 def check_user_state(state: object) -> UserState:

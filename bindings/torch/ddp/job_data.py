@@ -7,10 +7,10 @@ from typing import Any
 
 from kvstore.bindings.torch.ddp.job import Job, JobChannel
 from kvstore.bindings.torch.description.data import summarize_samples
-from kvstore.bindings.torch.description.job import accepts_mismatch
 from kvstore.bindings.torch.local_steps.data.shared_loader import LOADER_OPTIONS
 from kvstore.errors import ConfigError
 from kvstore.group.description import Part, Subject, compare_in
+from kvstore.group.mismatch import accepts_mismatch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,

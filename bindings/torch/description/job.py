@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection
 
-from kvstore.config import ALLOW_MISMATCH
 from kvstore.group.description import Part, Subject, compare_in, decode, encode, refuse_or_warn, report
+from kvstore.group.mismatch import accepts_mismatch
 from kvstore.store import KVStore
-from kvstore.validation import convert_value
 from kvstore.values.progress import DESCRIPTION
 
 _NEW_TRAINING = ". For a new training, choose an empty checkpoint directory"
 _STATE_WINS = ". What the optimizer and the scheduler have saved, such as the learning rate, keeps its saved value"
-
-
-def accepts_mismatch() -> bool:
-    """Raises ParameterError."""
-    return bool(convert_value(os.environ.get(ALLOW_MISMATCH) or False, bool, ALLOW_MISMATCH, "the environment"))
 
 
 class JobDescription:
@@ -27,8 +20,7 @@ class JobDescription:
         self._store = store
         self._own: dict[Subject, Part] = {}
         self._saved: dict[Subject, Part] = {}
-        # A later training of the same script has nothing to do with the checkpoint.
-        if store.replaces or (store.checkpoints.resuming and store.round <= store.joined_at):
+        if store.replaces or store.checkpoints.resuming:
             self._saved = self._recorded()
         self._job = dict(self._saved)
         self._is_loaded = False

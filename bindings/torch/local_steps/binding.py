@@ -50,6 +50,7 @@ from kvstore.errors import ConfigError, ParameterError
 from kvstore.group.description import Subject
 from kvstore.launchers.process_group import rank_and_size
 from kvstore.local_steps.outer import Merge
+from kvstore.local_steps.run_order import begin_run
 from kvstore.local_steps.scaling import Scaling
 from kvstore.local_steps.settings import OUTLIER_FACTOR, Delay, Interval
 from kvstore.store import KVStore
@@ -114,6 +115,7 @@ class LocalSteps:
         detect_edits: bool = True,
         weight_copies: Names = None,
         cpu_offload: bool = False,
+        run_name: str | None = None,
     ) -> None:
         """Args:
             model: a module, wrapped or not, or parameters with or without names. Frozen ones are not exchanged.
@@ -182,6 +184,7 @@ class LocalSteps:
         with self._copies.following(at_start=True), self._link.call():
             if layout.store is not None:
                 parameters = self._link.worker_parameters
+                begin_run(layout.store, run_name)
                 description = JobDescription(layout.store)
                 description.compare(Subject.CONFIGURATION, describe_configuration(self._parameters.module))
                 self._link.worker = Worker(

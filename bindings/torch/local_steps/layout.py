@@ -49,6 +49,7 @@ from kvstore.launchers.process_group import (
     rank_and_size,
 )
 from kvstore.launchers.startup import BESIDE_SEPARATE_JOBS, separate_job
+from kvstore.local_steps.run_order import has_trained
 from kvstore.store import KVStore
 
 log = logging.getLogger("kvstore")
@@ -58,6 +59,8 @@ USE_LAUNCH = "start each machine's `torchrun --standalone` with `gradkv launch` 
 
 _SEPARATE_STORES: list[KVStore] = []
 """Keeps the stores of separate jobs open, so that the process stays in them."""
+_USED_CHECKPOINTS: set[str] = set()
+"""The checkpoint paths of the separate jobs that have trained. The next job would resume from them."""
 
 
 def split(nodes: Sequence[str], replica_size: int | None) -> list[list[int]]:
@@ -184,6 +187,8 @@ class Layout:
         BESIDE_SEPARATE_JOBS.clear()
         if self.store in _SEPARATE_STORES:
             _SEPARATE_STORES.remove(self.store)
+            if has_trained(self.store):
+                _USED_CHECKPOINTS.update(self._checkpoint_paths)
             self.store.close()
 
     def _join_as_worker(self, kvstore: Store) -> None:
@@ -268,6 +273,12 @@ class Layout:
         position, introduction = self.replica.position, introduce()
         if position and not self.job_per_shard:
             return
+        self._checkpoint_paths = {config.snapshot_dir, config.resume} - {""}
+        if used := self._checkpoint_paths & _USED_CHECKPOINTS:
+            raise ConfigError(
+                f"a second training run would resume from the first one's checkpoint in {min(used)}: start each run "
+                f"with a KVSTORE_CHECKPOINT_DIR of its own, or {USE_LAUNCH}"
+            )
         settings = {"root_port": config.root_port and config.root_port + position}
         adapter = ProcessGroup(introduction, [ranks[position] for ranks in self._replicas], start_timeout(config))
         with separate_job(adapter, settings | ({"dashboard": "off"} if position else {})) as job:

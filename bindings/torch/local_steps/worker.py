@@ -337,7 +337,8 @@ class Worker:
         self._last_step.reset()
         self._is_closed = True
         self._checkpoint_check.check_now(self.kvstore.group)
-        self.release_keys(include_trained=True)
+        if not self.kvstore.replaces:  # a joiner takes no part in broadcasts
+            self.release_keys(include_trained=True)
         self._keys.release()
         self.kvstore.checkpoints.steps.release()
 

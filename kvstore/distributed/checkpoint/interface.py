@@ -115,6 +115,12 @@ class DistCheckpoints(Checkpoints):
             self.resumption.restorer.warn_of_own_file()
         return state
 
+    def forget_earlier_run(self) -> None:
+        super().forget_earlier_run()
+        if self.resumption is not None:
+            self.resumption, self.registry.unclaimed = None, {}
+        self._writer.unpin()
+
     def save_servers(self, path: Path) -> Checkpoint:
         with self._locked():
             self._calls.flush()

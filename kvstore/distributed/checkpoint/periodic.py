@@ -140,6 +140,10 @@ class PeriodicWriter:
             self._pinned.append(entry)
             self._state_machine.member.holds_model |= entry.replicated
 
+    def unpin(self) -> None:
+        """Free the entries that nothing else holds."""
+        self._pinned.clear()
+
     @property
     def due(self) -> bool:
         """Whether a checkpoint follows the current step."""
