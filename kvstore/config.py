@@ -18,6 +18,7 @@ import msgspec
 
 from kvstore.errors import ConfigError, ParameterError
 from kvstore.shared_types import Limits, OnStale, Role
+from kvstore.terminal import show_messages
 from kvstore.torch_internals import timeout_of
 from kvstore.units import BYTES, ELEMENTS, MEGABYTES_PER_SECOND, SECONDS
 from kvstore.validation import canonical, convert_parameters, did_you_mean, read_boolean, wrong_parameter
@@ -33,7 +34,8 @@ DEFAULT_PEER_TIMEOUT = 1800.0
 LONG_MESSAGE = 1 << 30
 """Messages of up to this many bytes are always accepted, since processes may differ in their `message_bytes`."""
 LEVELS = ("debug", "info", "warning", "error", "critical")
-FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_OWN_LEVELS = {logging.NOTSET}
+"""The logger's levels that the application has not chosen."""
 LAUNCH_HINT = "gradkv launch -n 2 -s 1 -- python train.py"
 
 
@@ -83,8 +85,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     timeout: seconds that an operation waits while no transfer makes progress.
     peer_timeout: seconds that an operation waits for workers that are alive and busy, if that is more than `timeout`.
         Default: `timeout` if that is set, else the timeout of PyTorch's default process group, or else 30 minutes.
-    join_timeout: seconds to wait at startup for the other processes, once the scheduler has answered. Default:
-        `timeout`.
+    join_timeout: seconds to wait for processes to join, once the scheduler has answered. It does not run while a
+        command of `gradkv launch` or `gradkv join` is still starting. Default: `timeout`.
     grace: seconds that workers get to save and exit after SIGTERM, while the scheduler and servers keep serving.
         Default: twice `timeout`. If set, it also limits their time after a failure, which is otherwise `timeout`.
     retry: seconds after which a gossip worker resends an unanswered request. Pushes and pulls are resent only after a
@@ -354,13 +356,6 @@ def _is_proxy(text: str) -> bool:
         return False
 
 
-class StderrUntilConfigured(logging.StreamHandler):  # type: ignore[type-arg]  # generic for type checkers only
-    """Writes to standard error for as long as the application has not configured logging itself."""
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        return not logging.getLogger().handlers
-
-
 class Throttle:
     """Logs at most one line in so many seconds, and says in the next one how many were left out."""
 
@@ -391,11 +386,8 @@ def set_log_level(name: str) -> None:
 
     Raises ParameterError: as `checked_level`.
     """
-    level, logger = checked_level(name), logging.getLogger("kvstore")
-    ours = any(isinstance(handler, StderrUntilConfigured) for handler in logger.handlers)
-    if ours or logger.level == logging.NOTSET:
-        logger.setLevel(level)
-    if not ours:
-        handler = StderrUntilConfigured()
-        handler.setFormatter(logging.Formatter(FORMAT))
-        logger.addHandler(handler)
+    level = checked_level(name)
+    if log.level in _OWN_LEVELS:
+        log.setLevel(level)
+        _OWN_LEVELS.add(log.level)
+    show_messages()

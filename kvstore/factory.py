@@ -21,6 +21,7 @@ from kvstore.errors import (
 )
 from kvstore.shared_types import Role
 from kvstore.store import KVStore
+from kvstore.terminal import show_messages
 
 if TYPE_CHECKING:
     from kvstore.gossip.store import GossipStore
@@ -83,6 +84,7 @@ def create(name: str = "local", *, average: bool = False, **settings: Any) -> Ba
         ConfigError: settings are missing or contradict each other. The message lists them with their variables.
         JoinError: not all processes joined in time, or the job rejected this process.
     """
+    show_messages()
     if level := settings.get("log") or os.environ.get(ENVIRONMENT["log"]):
         set_log_level(str(level))
     name = store_name(name)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import threading
 
 OPTION = "--local-steps-option"
+SCRIPT_HAS_CALLBACK = threading.Event()
+"""The script has created its own callback, to which the option does not apply."""
 
 
 def is_unchanged_command() -> bool:
     """Whether this process belongs to a job of `launch --local-steps`, whose user may have no script to edit."""
-    return bool(os.environ.get("KVSTORE_LOCAL_STEPS"))
+    return bool(os.environ.get("KVSTORE_LOCAL_STEPS")) and not SCRIPT_HAS_CALLBACK.is_set()
 
 
 def setting(name: str, value: object) -> str:
@@ -20,6 +23,10 @@ def setting(name: str, value: object) -> str:
         return f"{name}={value!r}"
     text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
     return f"{OPTION} {shlex.quote(f'{name}={text}')}"
+
+
+def settings(**values: object) -> str:
+    return (" " if is_unchanged_command() else ", ").join(setting(name, value) for name, value in values.items())
 
 
 def remedy(*, script: str, command: str) -> str:

@@ -384,7 +384,8 @@ def _run_scheduler(config: Config, ready_fd: int | None = None, journal: Path | 
     elif config.dashboard != "" and config.dashboard_port is not None:
         address = Address.at(config.dashboard_port)
         click.echo(f"dashboard at {address.url}")
-    return run_scheduler(config, ready, journal, Observer(address, lambda line: click.echo(line, err=True)))
+    name = "gradkv: " if config.local_steps else ""
+    return run_scheduler(config, ready, journal, Observer(address, lambda line: click.echo(name + line, err=True)))
 
 
 def _tell_launcher(ready_fd: int | None, endpoint: str) -> None:

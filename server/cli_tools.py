@@ -14,10 +14,11 @@ from typing import Any, TypeVar
 import click
 
 from kvstore.compat.demo import demo
-from kvstore.config import ENVIRONMENT, FORMAT, Config, checked_level, read_config
+from kvstore.config import ENVIRONMENT, Config, checked_level, read_config
 from kvstore.errors import ConfigError, KVStoreError
 from kvstore.gossip.settings import read_gossip_settings
 from kvstore.server.tables import remark
+from kvstore.terminal import FORMAT, always_show_messages
 from kvstore.units import ELEMENTS, MILLISECONDS, SECONDS, Unit, read_count, read_number
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -71,6 +72,8 @@ _BANDWIDTH = "Bandwidth per worker, such as 100Mbit/s, 1gbit or 10MB/s."
 def set_up_log(config: Config) -> None:
     """Write log messages to standard error, from the level of the settings on."""
     logging.basicConfig(level=checked_level(config.log), stream=sys.stderr, format=FORMAT)
+    if config.local_steps:
+        always_show_messages(checked_level(config.log))
 
 
 def _client_config(root: dict[str, Any]) -> Config:

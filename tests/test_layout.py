@@ -44,7 +44,7 @@ OWNERS: dict[str, tuple[str, ...]] = {
 }
 
 LAYERS = (
-    ("errors", "torch_internals", "wording"),
+    ("errors", "terminal", "torch_internals", "wording"),
     ("shared_types", "units"),
     ("validation",),
     ("config",),

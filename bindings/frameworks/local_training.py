@@ -42,6 +42,7 @@ from kvstore.bindings.torch.model.sharding import independent_replicas
 from kvstore.errors import ConfigError, ParameterError, nearest_first
 from kvstore.local_steps.settings import sync_interval
 from kvstore.store import KVStore
+from kvstore.wording import is_unchanged_command, setting
 
 log = logging.getLogger("kvstore")
 
@@ -160,7 +161,14 @@ class LocalTraining(LifeCycle):
 
     def share_data(self, loader: Any, **arguments: Any) -> SharedLoader:
         """Arguments and errors: as `LocalSteps.share_data`."""
-        self.loader = self.local.share_data(loader, **arguments)
+        try:
+            self.loader = self.local.share_data(loader, **arguments)
+        except ParameterError as error:
+            if not is_unchanged_command():
+                raise
+            # A tool's user may be unable to change its loader.
+            advice = f"With {setting('share_data', False)}, each machine reads its own data, with its own data_seed"
+            raise ParameterError(f"{error}. {advice}", **error.facts) from None
         return self.loader
 
     @property

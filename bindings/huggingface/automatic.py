@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import fcntl
 import os
-import sys
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -15,11 +14,12 @@ import torch
 from kvstore.bindings.huggingface.base import CommunicationCallback
 from kvstore.bindings.huggingface.internals import before_any_training, callbacks_of
 from kvstore.bindings.huggingface.local_steps import LocalStepsCallback
-from kvstore.config import ENVIRONMENT
+from kvstore.config import ENVIRONMENT, checked_level
 from kvstore.errors import ConfigError
 from kvstore.local_steps.launch_options import decode_options
 from kvstore.runtime.attachment import TRAINER_FOUND
-from kvstore.wording import OPTION
+from kvstore.terminal import always_show_messages, write_line
+from kvstore.wording import OPTION, SCRIPT_HAS_CALLBACK
 
 _LOCK_FILE = "_gradkv.lock"  # `push_to_hub` skips names that begin with an underscore
 _seen: WeakSet[Any] = WeakSet()
@@ -35,10 +35,12 @@ def job_settings() -> dict[str, Any]:
 
 def attach(trainer: Any) -> None:
     TRAINER_FOUND.set()
+    always_show_messages(checked_level(os.environ.get(ENVIRONMENT["log"]) or "warning"))
     if trainer in _seen:
         return
     name = type(trainer).__name__
     if callbacks_of(trainer, LocalStepsCallback):
+        SCRIPT_HAS_CALLBACK.set()
         report = f"{name} keeps its own LocalStepsCallback, to which {OPTION} does not apply"
     elif callbacks_of(trainer, CommunicationCallback):
         raise ConfigError(f"this {name} has a CompressionCallback: remove it, or launch without --local-steps")
@@ -54,7 +56,7 @@ def attach(trainer: Any) -> None:
             report += f"; it saves to {own}, because another worker uses {own.parent}"
     _seen.add(trainer)
     if trainer.is_world_process_zero():
-        sys.stderr.write(f"gradkv: {report}\n")  # tools configure logging in ways that would hide it
+        write_line(f"gradkv: {report}")
 
 
 def _shares_output_dir(trainer: Any) -> bool:

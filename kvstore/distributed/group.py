@@ -39,6 +39,8 @@ FETCH_PATIENCE = 60.0
 class StoreGroup(Group):
     """`KVStore.group`, or the result of `KVStore.group_at_round`."""
 
+    member = "worker"
+
     def __init__(
         self,
         calls: Calls,

@@ -129,11 +129,12 @@ def refuse_or_warn(subject: Subject, text: str, is_accepted: bool, alternative: 
     raise MismatchError(f"{text}. {_REMEDIES[subject]}{alternative}. {ALLOW_MISMATCH}=1 accepts the difference")
 
 
-def compare_in(group: Group, subject: Subject, own: Part, member: str = "rank") -> Gathered[Part]:
+def compare_in(group: Group, subject: Subject, own: Part, member: str = "") -> Gathered[Part]:
     """Compare the parts of a group's ranks with the root's, and return them.
 
     Raises MismatchError on all ranks. A worker that has joined a running job raises it alone.
     """
+    member = member or group.member
     parts: Gathered[Part] = group.all_gather(own, subject.topic, Part)
     if parts.is_late:
         for job in parts.values():

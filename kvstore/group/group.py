@@ -56,11 +56,13 @@ class Group(ABC):
     Attributes:
         rank: this process's rank, as the user knows it. The ranks of a group need not be consecutive.
         size: the number of ranks, including any that are lost.
+        member: what messages call one of its ranks.
         longest_text: the characters of a string that fit into one all-gather, even if JSON has to escape them all.
     """
 
     rank: int
     size: int
+    member = "rank"
     longest_text = 150_000
 
     @abstractmethod
@@ -104,7 +106,7 @@ class Group(ABC):
             if failure is None:
                 continue
             if context:
-                raise CheckpointError(f"{context}: rank {rank} failed: {failure.text}")
+                raise CheckpointError(f"{context}: {self.member} {rank} failed: {failure.text}")
             raise failure.to_error()
         return [result for result, _ in outcomes.values()]
 
@@ -125,7 +127,7 @@ class Group(ABC):
         if any(is_abridged(other) for other in values.values()):
             # The difference may lie in the part that was cut off, and the error has to name it.
             values = self.all_gather(abridged(value, self.longest_text), topic, str)
-        raise mismatch_error(topic, values)
+        raise mismatch_error(topic, values, self.member)
 
     def check_settings(self, owner: str, settings: Mapping[str, object]) -> None:
         """`check_equal` for the settings of a class such as 'LocalSteps'. They also bind workers that join later."""

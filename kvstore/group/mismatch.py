@@ -35,17 +35,17 @@ def is_abridged(text: str) -> bool:
     return len(text) > _CHARACTERS_COMPARED
 
 
-def mismatch_error(topic: str, values: Mapping[int, str]) -> MismatchError:
+def mismatch_error(topic: str, values: Mapping[int, str], member: str = "rank") -> MismatchError:
     """The text is one line, because the ranks' tracebacks interleave in a launcher's output."""
     ranks_by_value: dict[str, list[int]] = {}
     for rank in sorted(values):
         ranks_by_value.setdefault(values[rank], []).append(rank)
-    parts = [f"agreement on {topic} failed: every rank must pass the same value"]
+    parts = [f"agreement on {topic} failed: every {member} must pass the same value"]
     shown = list(zip(ranks_by_value.values(), differences(list(ranks_by_value)), strict=True))
     for ranks, text in shown[:_VALUES_SHOWN]:
         if len(text) > _CHARACTERS_SHOWN:
             text = f"{text[:_CHARACTERS_SHOWN]}... ({len(text)} characters)"
-        parts.append(f"{_named(ranks)}: {text}")
+        parts.append(f"{member}{'s' * (len(ranks) > 1)} {listed_ranks(ranks)}: {text}")
     if len(shown) > _VALUES_SHOWN:
         parts.append(f"and {len(shown) - _VALUES_SHOWN} other values")
     return MismatchError("; ".join(parts))
@@ -59,12 +59,6 @@ def late_mismatch_error(topic: str, rank: int, value: str, job_value: str) -> Mi
         f"{agreed}. Start it with the job's values",
         rank=rank,
     )
-
-
-def _named(ranks: list[int]) -> str:
-    if len(ranks) == 1:
-        return f"rank {ranks[0]}"
-    return f"ranks {listed_ranks(ranks)}"
 
 
 def differences(settings: Sequence[str]) -> list[str]:

@@ -14,6 +14,7 @@ import numpy as np
 from kvstore.compression.copies import LazyDifference
 from kvstore.shared_types import Key
 from kvstore.values.dtypes import NDArray
+from kvstore.wording import remedy
 
 log = logging.getLogger("kvstore")
 
@@ -43,10 +44,13 @@ class UpdateDetector:
             suspect = long_first_round and self.first_step_norm > 0.9 * norm
         if suspect and not self._warned:
             self._warned = True
+            advice = remedy(
+                script="If weights were loaded or reinitialized, call LocalSteps.set_weights immediately afterwards",
+                command="If the loss has risen too, lower the learning rate",
+            )
             log.warning(
                 "the weights changed abruptly before step %d, and the change is compressed and averaged like a "
-                "pseudo-gradient. If weights were loaded or reinitialized, call LocalSteps.set_weights immediately "
-                "afterwards", steps,
+                "pseudo-gradient. %s", steps, advice,
             )  # fmt: skip
         self._rounds += 1
         if steps >= length and np.isfinite(norm):
@@ -72,8 +76,8 @@ def warn_if_overridden(
     """Warn if the new global weights are farther from this worker's external updates than training explains."""
     if keys := [key for key, limit in tolerances.items() if distance(updates[key], global_weights[key]) > limit]:
         log.warning(
-            "this worker replaced the values of %d arrays, such as %r, but rank 0 has different values, which take "
-            "precedence: load the same weights on every rank, and reinitialize with the same seed",
+            "this worker replaced the values of %d arrays, such as %r, but worker 0 has different values, which take "
+            "precedence: load the same weights on every worker, and reinitialize with the same seed",
             len(keys), keys[0],
         )  # fmt: skip
 

@@ -41,7 +41,7 @@ class TransferDisplay:
             self._shown, self._next = None, now + shown.quiet  # a step may consist of many late calls
             text = f"{who}: {shown.what} finished after {now - shown.started:.0f} s"
             if bar:
-                _write(f"\r{text}\x1b[K\n")
+                _write(f"\rgradkv: {text}\x1b[K\n")
             else:
                 log.warning("%s", text)
         if self._mode == "off" or transfer is None or not transfer.share or now < self._next:
@@ -53,7 +53,7 @@ class TransferDisplay:
         share = min(transfer.share, 1.0)
         state = f"{share:.0%}, {seconds * (1 - share) / share:.0f} s left"
         if bar:
-            _write(f"\r{who}: {transfer.what} {_bar(share)} {state}\x1b[K")
+            _write(f"\rgradkv: {who}: {transfer.what} {_bar(share)} {state}\x1b[K")
         else:
             log.warning("%s: %s: %s", who, transfer.what, state)
 

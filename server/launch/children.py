@@ -23,6 +23,7 @@ from kvstore.server.launch.output import Lines, Process, Sink, prefix
 from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.tables import remark
 from kvstore.shared_types import Role
+from kvstore.terminal import ERASE_LINE
 
 TICK = 0.1
 """Seconds between polls of the processes. Usually an exit is noticed sooner, because the process's output closes."""
@@ -188,7 +189,8 @@ class Children:
 
 def say(err: Sink, text: str) -> None:
     """Write a message of the supervisor between the lines of its children."""
-    err.write(f"{remark(text)}\n".encode(errors="replace"))
+    start = ERASE_LINE if err.colour else ""  # a child's progress bar is there
+    err.write(f"{start}{remark(text)}\n".encode(errors="replace"))
 
 
 def exit_code(child: subprocess.Popen[bytes]) -> int | None:

@@ -8,8 +8,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 
-import click
-
 from kvstore.config import REQUIRED_FOR_GOSSIP, Config, environment_of, read_config
 from kvstore.errors import ConfigError, JoinError
 from kvstore.launchers import guard
@@ -30,6 +28,7 @@ from kvstore.server.launch.plan import Plan, new_job
 from kvstore.server.launch.remote_workers import round_trip_text
 from kvstore.server.process import STOPPED, caught_signals
 from kvstore.server.tables import remark
+from kvstore.terminal import show_messages, write_line
 
 LAUNCHER = "launcher"
 SILENT = 3.0  # seconds without an answer after which the cause is shown
@@ -45,6 +44,7 @@ def join(command: Sequence[str], environment: Mapping[str, str], gpus: Gpus | No
     Returns the launcher's exit code if that stopped the job, 128 + n if signal n stopped this process, else the
     worker's. Raises JoinError: the launcher cannot be reached. ConfigError: the worker cannot run here.
     """
+    show_messages()
     with caught_signals() as caught, closing(_Join(command, environment, caught, gpus or Gpus())) as client:
         return client.run()
 
@@ -338,4 +338,4 @@ class _Join:
 
 
 def _say(text: str) -> None:
-    click.echo(remark(text), err=True)
+    write_line(remark(text))

@@ -17,7 +17,7 @@ import click
 from msgspec import structs
 
 from kvstore.compression.kernels import threads
-from kvstore.config import ENVIRONMENT, LONGEST, Config, environment_of, read_config
+from kvstore.config import ENVIRONMENT, LONGEST, Config, checked_level, environment_of, read_config
 from kvstore.errors import ConfigError
 from kvstore.network import addresses
 from kvstore.runtime.member import silence_limit
@@ -30,6 +30,7 @@ from kvstore.server.launch.ssh.options import placement_of, ssh_workers, tunnels
 from kvstore.server.observe.web import LOOPBACK
 from kvstore.server.process import STOPPED
 from kvstore.server.tables import remark
+from kvstore.terminal import always_show_messages
 
 if TYPE_CHECKING:
     from kvstore.server.launch.ssh.workers import SshWorkers
@@ -65,6 +66,8 @@ def launch(options: Mapping[str, Any]) -> int:
     settings = {name: options[name] for name in _FOR_SUPERVISOR} | {"imports": ",".join(options["imports"]) or None}
     config = read_config(environment, (), **settings, num_workers=min(max(options["workers"], 1), 4096))
     set_up_log(config)
+    if options["local_steps"]:
+        always_show_messages(checked_level(config.log))
     workers, initial = options["workers"], 0
     if config.max_workers:
         _check_elastic_options(options, config)

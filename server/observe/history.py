@@ -11,7 +11,7 @@ from typing import NamedTuple
 from kvstore.network.messages import ProcessStatus, Status
 from kvstore.network.report import Report
 from kvstore.server.observe.shared_link import shared_link_warning
-from kvstore.server.observe.shares import Spent, holding_back, spent
+from kvstore.server.observe.shares import Spent, has_slow_link, holding_back, spent
 from kvstore.shared_types import Role
 from kvstore.values.magnitude import LeftOut
 
@@ -233,10 +233,10 @@ class History:
         # Balanced workers are early on purpose. Their wait must not make the fastest one look like a straggler.
         balanced = {rank for rank, report in self.reports.items() if report.takes_fewer_steps}
         shares = {rank: share for rank, share in self.spent().items() if rank not in balanced}
-        remarks = {
-            rank: f"straggler; the others wait {100 * share:.0f} % of their time for it"
-            for rank, share in holding_back(shares).items()
-        }
+        remarks = {}
+        for rank, lost in holding_back(shares).items():
+            cause = "slow link" if has_slow_link(rank, shares, lost) else "straggler"
+            remarks[rank] = f"{cause}; the others wait {100 * lost:.0f} % of their time for it"
         newest, patience = max(self.moved.values(), default=self.now), self._patience
         for worker in self.workers:
             rank, report = worker.rank, worker.report

@@ -34,6 +34,7 @@ class Progress:
         self._named: set[int] = set()
         self._alerted: set[str] = set()
         self._left_out: dict[int, int] = {}
+        self._first_steps: dict[int, int | None] = {}
         self._has_named_link = False
         self._traffic = TrafficNote()
 
@@ -55,7 +56,17 @@ class Progress:
             alerts.append(f"warning: {text}")
         if text := self._traffic.take(history.live_reports):
             alerts.append(text)
-        return alerts + self._periodic(history)
+        return self._joiners(history) + alerts + self._periodic(history)
+
+    def _joiners(self, history: History) -> list[str]:
+        """A joiner says so itself too, but on its own machine."""
+        before = self._first_steps
+        self._first_steps = {rank: report.first_step for rank, report in history.live_reports.items()}
+        return [
+            f"worker {rank} begins to train at step {step}"
+            for rank, step in self._first_steps.items()
+            if step not in (None, before.get(rank))
+        ]
 
     def _periodic(self, history: History) -> list[str]:
         """A worker is named once, until it is in nobody's way any more."""

@@ -66,6 +66,11 @@ def holding_back(shares: Mapping[int, Spent]) -> dict[int, float]:
     return slow if len(slow) <= max(len(shares) // 4, 1) else {}
 
 
+def has_slow_link(rank: int, shares: Mapping[int, Spent], lost: float) -> bool:
+    """Whether a worker's transfers explain most of the share of their time that the others have `lost` by it."""
+    return shares[rank].wire - min(share.wire for share in shares.values()) > lost / 2
+
+
 def shares_text(processes: Sequence[ProcessStatus]) -> str:
     """Return 'worker 0 trained on 62 % of the samples, worker 1 on 38 %', or '' if the job does not share its data."""
     counts = sorted((process.rank, process.samples) for process in processes if process.samples)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvstore.network.report import Report
+from kvstore.wording import setting, settings
 
 FIRST_EXCHANGES = 4
 """They are not counted, since the rounds have not found their length yet."""
@@ -50,10 +51,10 @@ def _describe(first: Report, last: Report, remote_workers: int) -> str:
     seconds = last.seconds - first.seconds
     sent, pulled = last.sent_bytes - first.sent_bytes, last.pulled_bytes - first.pulled_bytes
     total = f" ({gigabytes_per_hour(remote_workers * pulled, seconds)} in all)" if remote_workers > 1 else ""
+    longer = settings(sync_every=100, delay="auto", auto_scale=True)
     return (
         f"traffic, which clouds charge for: each joined machine sends about {gigabytes_per_hour(sent, seconds)}, and "
         f"this one {gigabytes_per_hour(pulled, seconds)} to each{total}. To lower it, train fewer parameters, as with "
-        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too: set "
-        "sync_every=STEPS, delay=auto and auto_scale=true, and on unequal machines balance=true. With --local-steps, "
-        "put --local-steps-option before each"
+        "a lower LoRA rank, or take fewer, larger steps by gradient accumulation. Longer rounds lower it too, as with "
+        f"{longer}, and on unequal machines {setting('balance', True)}"
     )

@@ -116,8 +116,9 @@ class Observer:
             with self._guard:
                 self._history.add(self._status, time.monotonic())
                 lines = self._progress.lines(self._history) if self._say else []
-            if self._say is not None and lines:
-                self._say("\n".join(lines))
+            if self._say is not None:
+                for line in lines:
+                    self._say(line)
 
     def _serve(self, address: Address) -> None:
         address.listener.settimeout(EVERY)

@@ -74,7 +74,7 @@ JOBS = {
             *runs(LOCAL, [PORT, SIZES, SHARE, OVERLAP], settings=DELAYED),
             *runs(LOCAL, [AUTO], settings=AUTOMATIC, steps=48),
             *runs(LOCAL, [STOP], early_stopping=True, end=12, settings=AUTOMATIC),
-            *runs(LOCAL, [], "the data of rank 1 differs", other_data=True),
+            *runs(LOCAL, [], "the data of worker 1 differs", other_data=True),
             *runs(LOCAL, [STREAM], stream=True),
             *runs(["own loop", "accelerate"], [SCALED, STANDBY], **STANDING_BY),
             *runs(["own loop"], [STANDBY], stream=True, **STANDING_BY),

@@ -68,4 +68,4 @@ def test_a_store_with_an_optimizer_is_refused() -> None:
 def test_workers_with_different_settings_are_refused(make_job):
     for error in make_job(2).errors(lambda kv: single(kv, lr=0.25 * (1 + kv.rank))):
         assert isinstance(error, MismatchError)
-        assert str(error).endswith("rank 0: lr=0.25; rank 1: lr=0.5")
+        assert str(error).endswith("worker 0: lr=0.25; worker 1: lr=0.5")

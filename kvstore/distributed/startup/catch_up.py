@@ -31,6 +31,7 @@ from kvstore.network.messages.participation import AnnouncePosition, Position
 from kvstore.runtime.interrupts import interruptible
 from kvstore.shared_types import Key
 from kvstore.values.participation import Entered, Participation
+from kvstore.wording import setting
 
 log = logging.getLogger("kvstore")
 
@@ -101,7 +102,8 @@ def steps_to_catch_up(
         if stalled == STALLED_PASSES:
             text = (
                 f"the link of worker {keys[0].rank} is too slow to catch up: {missed} more rounds completed in the "
-                f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or a larger sync_every"
+                f"{seconds:.0f} s that it took to receive the missed ones. Use a faster link, or longer rounds, as "
+                f"with {setting('sync_every', 'auto')}"
             )
             if optional:
                 raise JoinError(text, rank=keys[0].rank)

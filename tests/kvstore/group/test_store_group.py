@@ -40,8 +40,8 @@ def test_settings_that_differ_are_named_on_all_ranks(make_job):
     errors = make_job(3).errors(lambda kv: kv.group.check_settings("Mine", {"same": 1, "rate": kv.rank // 2}))
     assert all(isinstance(error, MismatchError) for error in errors)
     assert {str(error) for error in errors} == {
-        "agreement on the settings of Mine failed: every rank must pass the same value; ranks 0, 1: rate=0; "
-        "rank 2: rate=1"
+        "agreement on the settings of Mine failed: every worker must pass the same value; workers 0, 1: rate=0; "
+        "worker 2: rate=1"
     }
 
 

@@ -83,7 +83,7 @@ def test_late_worker_catches_up_from_compressed_updates_and_takes_part_again(mak
     before = late.pulled_bytes
     while not late.local.catch_ups:
         late.step()
-    assert late.local.steps >= 12 and "rank 1 was late for a round" in caplog.text
+    assert late.local.steps >= 12 and "worker 1 was late for a round" in caplog.text
     assert late.pulled_bytes - before < 2 * 8192 * 4 / 2, "half of the uncompressed weights"
     together(lambda: punctual.finish(24), lambda: late.finish(24))
     assert_same_end([punctual, late], 24)

@@ -156,7 +156,7 @@ def test_training_continues_after_nan():
     def scenario(trainer):
         trainer.train(2 * SYNC_EVERY - 1)
         trainer.weights[1]["matrix"][0, 0] = torch.nan
-        with pytest.raises(kvstore.NonFiniteError, match="'matrix' of rank 1"):
+        with pytest.raises(kvstore.NonFiniteError, match="'matrix' of worker 1"):
             trainer.step()
         trainer.weights[1]["matrix"][0, 0] = 0
         trainer.train(2 * SYNC_EVERY)

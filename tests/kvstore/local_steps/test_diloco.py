@@ -214,7 +214,7 @@ def test_nan_on_one_worker_is_raised_on_all_and_changes_nothing(make_job: Any) -
         weights = {"w": np.zeros(100, "f4")}
         local = kvstore.LocalSteps(store, weights, 1, compression_params={"type": "int8"})
         weights["w"][:] = np.nan if store.rank else 1.0
-        with pytest.raises(NonFiniteError, match=r"weights 'w' of rank 1 contain NaN.*restore"):
+        with pytest.raises(NonFiniteError, match=r"weights 'w' of worker 1 contain NaN.*restore"):
             local.step(weights)
         after = weights["w"].copy()
         weights["w"][:] = 2.0
@@ -347,7 +347,7 @@ def test_nested_arrays_that_nobody_can_write_come_back_new() -> None:
 @pytest.mark.parametrize("name", ["2bit", "topk", "dgc", "1bit", "powersgd", "ef21", "sparseloco"])
 def test_codecs_that_hold_back_are_refused_with_momentum_only(name: str) -> None:
     store, weights, params = kvstore.create("device"), {"w": np.ones(3, "f4")}, {"type": name}
-    with pytest.raises(ParameterError, match=rf"is '{name}', allowed: .* without error feedback, or momentum=0: "):
+    with pytest.raises(ParameterError, match=rf"is '{name}', allowed: .* without error feedback, or outer_momentum=0"):
         kvstore.LocalSteps(store, weights, 100, momentum=0.9, compression_params=params)
     kvstore.LocalSteps(store, weights, 100, momentum=0, compression_params=params)
 

@@ -98,7 +98,7 @@ def test_all_raise_if_most_are_non_finite_or_the_check_is_off(make_job, ranks, f
         weights = {"w": np.zeros(5000, "f4")}
         local = kvstore.LocalSteps(store, weights, 1, compression_params=codec, outlier_factor=factor, **AVERAGING)
         weights["w"][0] = np.nan if store.rank in ranks else 0
-        with pytest.raises(NonFiniteError, match="the weights 'w' of rank 1 contain NaN"):
+        with pytest.raises(NonFiniteError, match="the weights 'w' of worker 1 contain NaN"):
             local.step(weights)
         weights["w"][:] = 1
         return float(local.step(weights)["w"].mean())

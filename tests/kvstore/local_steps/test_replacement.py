@@ -32,7 +32,7 @@ def replace_with_another_interval():
 def test_a_replacement_with_another_setting_is_refused_without_waiting(run_job):
     found = run_job(replace_with_another_interval, 2, 1, options=("--max-restarts", "1")).ok()
     text = (
-        "rank 1 has joined a running job, and the settings of LocalSteps differ from the job's: it has sync_every=10, "
-        "but the job has sync_every=5. Start it with the job's values"
+        "worker 1 has joined a running job, and the settings of LocalSteps differ from the job's: it has "
+        "sync_every=10, but the job has sync_every=5. Start it with the job's values"
     )
     assert found == [[None, 4], [["MismatchError", text], 4]]

@@ -45,7 +45,7 @@ def test_a_different_setting_is_named_on_all_ranks_and_changes_nothing(make_job,
     )
     for error in errors:
         (ranks, first), (rank, second) = values_by_rank(error)
-        assert (ranks, rank) == ("ranks 0, 1", "rank 2")
+        assert (ranks, rank) == ("workers 0, 1", "worker 2")
         assert usual in first.split(", ") and odd in second.split(", ")
     assert [each["a"][0] for each in weights] == [0, 1, 2]
 

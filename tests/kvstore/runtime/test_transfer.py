@@ -35,4 +35,4 @@ def test_a_bar_stays_on_one_line_also_through_the_launcher(capsys):
     states = [b"\r" + state for state in written.encode().split(b"\r")[1:]]
     shown = b"".join(lines.feed(state, tick / 4) for tick, state in enumerate(states))
     assert shown.count(b"\n") == 1 and shown.count(b"\r") >= 8
-    assert shown.endswith(b"\r\x1b[Kw | worker 1: sending finished after 10 s\x1b[K\n")
+    assert shown.endswith(b"\r\x1b[Kw | gradkv: worker 1: sending finished after 10 s\x1b[K\n")

@@ -71,7 +71,7 @@ def test_workers_in_different_calls_fail_after_the_ordinary_timeout(cluster):
     operations = [cluster.workers[0].barrier(1), pull(cluster.workers[1]), pull(cluster.workers[2])]
     cluster.run_until(lambda: any(operation.done for operation in operations), 70)  # a stall counts after 7.5 s
     first = next(operation for operation in operations if operation.done)
-    assert re.search("missing the push of rank 0|not called yet by worker 1, 2", first.error.text)
+    assert re.search("missing the push of worker 0|not called yet by worker 1, 2", first.error.text)
 
 
 def test_a_deadlock_after_a_long_wait_fails_after_the_ordinary_timeout(cluster):

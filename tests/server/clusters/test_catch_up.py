@@ -216,7 +216,7 @@ def test_joiner_whose_link_is_too_slow_gives_up_and_delays_no_round(make_cluster
     job = elastic(make_cluster, 200)
     joiner = job.join(2, download=20.0)
     job.run()
-    assert "the link of rank 2 is too slow to catch up" in str(joiner.error) and not joiner.pushed
+    assert "the link of worker 2 is too slow to catch up" in str(joiner.error) and not joiner.pushed
     assert job.durations().max() < 1.1 * ROUND
     assert 2 * CHUNK < job.largest_history < 4 * CHUNK
 

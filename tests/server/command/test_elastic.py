@@ -117,7 +117,7 @@ def test_worker_0_may_leave_before_the_first_round_without_any_restarts(commands
     second = commands.join("", token, PROGRAM)
     first.expect("^has a store")
     first.process.terminate()
-    second.expect("this machine takes that rank")
+    second.expect("this machine becomes worker 0")
     second.expect("with 0[.]")
     (tmp_path / "done").touch()
     second.finish()

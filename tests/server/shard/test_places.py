@@ -62,7 +62,7 @@ def test_a_wait_ends_with_its_deadline_or_with_rank_0() -> None:
     shard = Shard(Config(num_workers=3, num_servers=3), RosterCopy())
     shard.receive("a", place("v"), (), 0.0)
     assert shard.receive("b", locate("v", "w"), (), 10.0) == shard.tick(14.9) == []
-    text = "rank 0 has not completed init or broadcast for 1 keys, first 'w' (KVSTORE_TIMEOUT sets the limit)"
+    text = "worker 0 has not completed init or broadcast for 1 keys, first 'w' (KVSTORE_TIMEOUT sets the limit)"
     assert failure(shard.tick(15.0)) == (7, "OperationTimeoutError", text)
     assert shard.receive("b", locate("w", sequence=8), (), 20.0) == []
     assert lose(shard, Gone(Role.WORKER, 2, True)) == lose(shard, Gone(Role.SERVER, 0, True)) == []

@@ -177,13 +177,13 @@ def test_waiting_pull_ends_at_its_deadline_and_names_the_missing_ranks(w: Any) -
     assert w.tick(104.9) == []
     assert w.tick(105.0) == [
         "w0 failed 2: OperationTimeoutError pull of key 'w' waited 5.0 s on the server: "
-        "round 1 is missing the push of rank 0, 1 (KVSTORE_TIMEOUT sets the limit)"
+        "round 1 is missing the push of worker 0, 1 (KVSTORE_TIMEOUT sets the limit)"
     ]
     w.push(0, "w", 1, f(1, 1))
     w.pull(0, "w", 1, timeout=5.0)
     assert w.tick(110.0) == [
         "w0 failed 4: OperationTimeoutError pull of key 'w' waited 5.0 s on the server: "
-        "round 1 is missing the push of rank 1 (KVSTORE_TIMEOUT sets the limit)"
+        "round 1 is missing the push of worker 1 (KVSTORE_TIMEOUT sets the limit)"
     ]
     assert w.tick(200.0) == []
 
@@ -211,11 +211,11 @@ def test_declaration_that_differs_is_refused(w: Any) -> None:
     cases: list[tuple[dict[str, Any], str]] = [
         (
             {"shape": (3,)},
-            "ArrayError key 'w': rank 1 passed shape (3,) and dtype float32, but rank 0 passed (2,) and float32",
+            "ArrayError key 'w': worker 1 passed shape (3,) and dtype float32, but worker 0 passed (2,) and float32",
         ),
         (
             {"dtype": "int32"},
-            "ArrayError key 'w': rank 1 passed shape (2,) and dtype int32, but rank 0 passed (2,) and float32",
+            "ArrayError key 'w': worker 1 passed shape (2,) and dtype int32, but worker 0 passed (2,) and float32",
         ),
         ({"sync": False}, "MismatchError key 'w': rank 1 created its store with sync=False, rank 0 with sync=True"),
         (

@@ -62,7 +62,7 @@ def resumed(make_job, tmp_path):
 def test_all_workers_of_the_start_are_refused(make_job, change, text):
     for error in make_job(2).errors(lambda store: Run(store, **change if store.rank else {})):
         assert isinstance(error, MismatchError) and re.search(text, str(error))
-        assert "of rank 1 differs from that of rank 0" in str(error)
+        assert "of worker 1 differs from that of worker 0" in str(error)
 
 
 @REFUSED
@@ -94,7 +94,7 @@ def test_the_switch_accepts_a_difference(resumed, make_job, monkeypatch, caplog)
     monkeypatch.setenv("KVSTORE_ALLOW_MISMATCH", "1")
     assert Run(store, first=1).train() == 12
     assert make_job(2).parallel(lambda store: Run(store, base=store.rank).train()) == [12, 12]
-    assert "the data of this run differs" in caplog.text and "the frozen model of rank 1 differs" in caplog.text
+    assert "the data of this run differs" in caplog.text and "the frozen model of worker 1 differs" in caplog.text
 
 
 def test_another_rate_is_a_warning_with_both_values(resumed, make_job, caplog):

@@ -48,4 +48,4 @@ def test_late_worker_continues_at_the_step_and_rate_of_the_job(run_job, preloade
     assert 25 in taken and not set(taken) & set(range(5, 25))
     assert rate == pytest.approx(0.01 * (1 - 0.9 * 42 / 100)) == late_rate
     assert model == late_model
-    assert "worker 1 missed the round deadline of 2 s" in result.output and "rank 1 was late" in result.output
+    assert "worker 1 missed the round deadline of 2 s" in result.output and "worker 1 was late" in result.output

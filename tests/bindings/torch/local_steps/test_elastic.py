@@ -46,8 +46,8 @@ def test_resumed_worker_without_a_file_borrows_or_restarts_its_optimizer(elastic
     resumed = elastic(2, resume=resume_text(latest_whole(tmp_path)), **settings)
     first, second = resumed.parallel(lambda store: train(store, 16))
     assert first == second and second[:3] == (8, 8 * has_files, 16)
-    outcome = "loads the state of Adam from rank 0's" if has_files else "starts without the state of Adam"
-    assert f"rank 1 joins the training, and {outcome}" in caplog.text
+    outcome = "loads the state of Adam from worker 0's" if has_files else "starts without the state of Adam"
+    assert f"worker 1 joins the training, and {outcome}" in caplog.text
 
 
 def test_model_that_only_the_workers_hold_is_refused(elastic):

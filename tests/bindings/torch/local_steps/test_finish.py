@@ -186,8 +186,8 @@ def test_a_loop_that_ignores_the_stop_runs_to_its_end(make_job, caplog):
     stops, results, steps = zip(*make_job(2, 1, heartbeat=0.05).parallel(work), strict=True)
     assert (stops, steps) == ((False, True), (18, 18))
     assert_all_equal(results)
-    assert caplog.text.count("rank 0 has ended its loop at step 3") == 1
-    assert caplog.text.count("the job stops at step 18, because rank 0") == 1
+    assert caplog.text.count("worker 0 has ended its loop at step 3") == 1
+    assert caplog.text.count("the job stops at step 18, because worker 0") == 1
 
 
 def test_a_job_that_was_stopped_trains_on_when_it_resumes(make_job, tmp_path):

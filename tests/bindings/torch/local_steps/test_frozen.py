@@ -91,7 +91,7 @@ def test_a_frozen_layer_that_all_ranks_edit_becomes_that_of_rank_0(make_job, set
         return run.net[2].weight
 
     assert all(torch.equal(weight, model(1)[2].weight) for weight in make_job(2, 1).parallel(train))
-    assert caplog.text.count("the ranks set '2.weight', or other frozen tensors, to different values") == 1
+    assert caplog.text.count("the workers set '2.weight', or other frozen tensors, to different values") == 1
 
 
 @pytest.mark.parametrize("editor", [0, 1])
@@ -104,7 +104,7 @@ def test_an_edit_of_a_frozen_layer_on_one_rank_is_refused_without_an_agreement(m
 
     errors = make_job(2, 1).errors(train)
     assert errors[1 - editor] is None and isinstance(errors[editor], ConfigError)
-    assert f"changed the frozen parameter '2.weight', but rank {1 - editor} did not" in str(errors[editor])
+    assert f"changed the frozen parameter '2.weight', but worker {1 - editor} did not" in str(errors[editor])
 
 
 def test_without_sync_frozen_each_rank_starts_with_its_own_frozen_layers(make_job, monkeypatch):

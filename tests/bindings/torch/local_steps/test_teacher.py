@@ -309,7 +309,7 @@ def test_a_request_that_is_not_served_is_repeated(make_job, monkeypatch, caplog)
         patch.setattr(StoreGroup, "post", lambda *_: None)
         patch.setattr(runs[1].store.group, "_patience", 0.1)
         original, joiner = together(*(lambda run=run: run.train(16).teacher_values() for run in runs))
-    assert joiner != original and "rank 1 did not get the frozen parameters from rank 0" in caplog.text
+    assert joiner != original and "worker 1 did not get the frozen parameters from worker 0" in caplog.text
     original, joiner = together(*(lambda run=run: run.train(20).teacher_values() for run in runs))
     assert joiner == original
 
@@ -400,7 +400,7 @@ def test_finish_does_not_take_the_teacher_of_a_worker_that_its_round_leaves_out(
 def test_finish_does_not_spread_nan_that_no_round_can_leave_out(make_job, workers, settings, compression):
     def work(store):
         run = Run(store, nan_at=None if store.rank else 8, compression_params=compression, **settings).train(10)
-        with pytest.raises(NonFiniteError, match="of rank 0"):
+        with pytest.raises(NonFiniteError, match="of worker 0"):
             run.local.finish()
         return bool(nn.utils.parameters_to_vector(run.net.parameters()).isfinite().all())
 
@@ -466,4 +466,4 @@ def test_a_sender_that_has_just_become_faulty_sends_no_teacher(make_job, caplog)
     runs[2] = Run(replace(job, 2), late=True)
     runs[2].local.step()
     job.parallel(lambda store: runs[store.rank].train(16))
-    assert "rank 2 did not get the frozen parameters from rank 0" in caplog.text
+    assert "worker 2 did not get the frozen parameters from worker 0" in caplog.text

@@ -57,7 +57,7 @@ def test_a_replacement_continues_the_schedule_with_a_checkpoints_optimizer(run_j
     (rate, _), (replacements_rate, known) = result.ok()
     assert rate == pytest.approx(0.01 * (1 - 0.9 * 60 / 100)) == replacements_rate
     assert known in (10, 20, 30, 40)
-    assert "loads the state of Adam from rank" in result.output
+    assert "loads the state of Adam from worker" in result.output
     assert "starts without the state of DataPosition" in result.output
 
 

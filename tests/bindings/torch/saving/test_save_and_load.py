@@ -85,7 +85,7 @@ def test_a_new_rank_is_told_what_it_lacks(make_job, tmp_path, caplog):
     make_job().parallel(partial(train, way="LocalSteps", save=tmp_path / "saved"))
     results = make_job(2).parallel(partial(train, way="LocalSteps", load=tmp_path / "saved"))
     assert [first for first, *_ in results] == [7, 6]
-    assert "has no state of Adam, LinearLR for rank 1" in caplog.text
+    assert "has no state of Adam, LinearLR for worker 1" in caplog.text
 
 
 def test_state_that_does_not_fit_changes_nothing(make_job, tmp_path):

@@ -88,7 +88,7 @@ def test_the_model_is_a_part_of_the_snapshot_and_reaches_new_ranks(
     latest_whole(tmp_path).part(1).unlink()
     first, second = make_job(2, resume=resume_text(latest_whole(tmp_path))).parallel(train)
     assert first == second and first[0] == 3
-    assert "rank 0 resumes at round 3 without the state of LambdaLR" in caplog.text
+    assert "worker 0 resumes at round 3 without the state of LambdaLR" in caplog.text
 
 
 def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
@@ -108,8 +108,8 @@ def test_a_rank_added_on_resume_is_told_that_its_scheduler_has_no_state(
 
     make_job(1, 1, snapshot_dir=str(tmp_path), snapshot_every=5).parallel(work)
     make_job(2, 1, resume=resume_text(latest_whole(tmp_path))).parallel(work)
-    assert "rank 1 resumes at round 5 without the state of LambdaLR" in caplog.text
-    assert "rank 0 resumes" not in caplog.text
+    assert "worker 1 resumes at round 5 without the state of LambdaLR" in caplog.text
+    assert "worker 0 resumes" not in caplog.text
 
 
 @pytest.mark.fresh_processes
@@ -206,7 +206,7 @@ def test_an_inner_optimizer_that_is_lost_is_told_of(
 
 def test_a_missing_folder_is_named_each_time(make_job: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     make_job(snapshot_dir=str(tmp_path / "removed"), snapshot_every=4).parallel(train)
-    assert caplog.text.count(f"rank 0 cannot find the directory {tmp_path / 'removed'}") == 2
+    assert caplog.text.count(f"worker 0 cannot find the directory {tmp_path / 'removed'}") == 2
 
 
 def test_a_forgotten_scheduler_is_told_of_long_before_the_first_snapshot(

@@ -95,7 +95,7 @@ def test_a_smaller_job_says_whose_unsent_gradient_is_lost(
     smaller.parallel(begin)
     smaller.parallel(lambda store: store.load(path))
     (warning,) = (record.getMessage() for record in caplog.records if "residuals are lost" in record.getMessage())
-    assert "job.rank2 is not loaded, because this job has no rank 2" in warning
+    assert "job.rank2 is not loaded, because this job has no worker 2" in warning
 
 
 def test_optimizer_states_alone(make_job: MakeJob, tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ def test_two_workers_of_a_machine_resume_from_their_own_files(start, state, capl
     start(3, {1, 2}).parallel(lambda store: train(store, 13))
     assert kept(state) == [(4, 1), (4, 2), (5, 1), (5, 2), (6, 1), (6, 2)]
     (folder,) = state.iterdir()
-    assert [caplog.text.count(f"rank {rank} keeps its own state in {folder}") for rank in range(3)] == [0, 1, 1]
+    assert [caplog.text.count(f"worker {rank} keeps its own state in {folder}") for rank in range(3)] == [0, 1, 1]
 
     assert start(3, {1, 2}).parallel(lambda store: train(store, 19)) == [(12, [rank, 12]) for rank in range(3)]
     assert list(state.iterdir()) == [folder] and kept(state) == [(7, 1), (7, 2), (8, 1), (8, 2), (9, 1), (9, 2)]
@@ -137,7 +137,7 @@ def test_a_worker_that_returns_after_the_job_has_resumed_finds_its_state(start):
 def test_an_unwritable_disk_is_one_warning(start, state, caplog, tmp_path):
     state.touch()
     start(2, {1}).parallel(lambda store: train(store, 9))
-    assert caplog.text.count("rank 1 cannot keep its own state") == 1 and "incomplete" not in caplog.text
+    assert caplog.text.count("worker 1 cannot keep its own state") == 1 and "incomplete" not in caplog.text
     assert start(2, {1}).parallel(lambda store: train(store, 0)) == [(8, [0, 8]), (8, None)]
 
 

@@ -171,9 +171,9 @@ def test_files_of_workers_that_are_damaged_missing_or_left_over(
     for workers in (1, 3):
         assert len(set(make_job(workers, resume=resume_text(latest)).parallel(train("2bit", 8)))) == 1
     left_over, damaged, missing = sorted(caplog.messages)
-    assert "rank 1 is resuming without its local state" in damaged and "is corrupt" in damaged
-    assert "rank 2 is resuming without its local state" in missing and "cannot be read" in missing
-    assert "this job has no rank 1" in left_over
+    assert "worker 1 is resuming without its local state" in damaged and "is corrupt" in damaged
+    assert "worker 2 is resuming without its local state" in missing and "cannot be read" in missing
+    assert "this job has no worker 1" in left_over
 
 
 def test_a_snapshot_follows_where_its_round_is_left_out(make_job: MakeJob, tmp_path: Path) -> None:
