@@ -20,7 +20,7 @@ log = logging.getLogger("kvstore")
 
 WINDOW = 100
 """Steps between two checks of the frozen parameters, and over which `Edits` measures how far training moves."""
-EDITED = "worker %d changed %r outside of the optimizer, but the workers did not all make the same change: %s"
+EDITED = "rank %d changed %r outside of the optimizer, but the ranks did not all make the same change: %s"
 
 _OBSERVERS: WeakKeyDictionary[KVStore, WeakSet[StepHooks]] = WeakKeyDictionary()
 """Those of each store's bindings. Two Trainers may share parameters, and the step of one is no edit to the other."""

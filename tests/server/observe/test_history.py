@@ -7,7 +7,8 @@ from msgspec import structs
 
 from kvstore.network.messages import ProcessStatus
 from kvstore.network.report import Report
-from kvstore.server.observe.history import PACE, Remark
+from kvstore.server.observe.history import PACE, History, Remark
+from kvstore.server.observe.progress import Progress
 from kvstore.shared_types import Role
 from tests.server.observe.job import history, report, status, worker
 
@@ -27,6 +28,22 @@ def test_the_fastest_worker_is_no_straggler_to_balanced_ones():
     for rank in (0, 2):
         job.reports[rank] = structs.replace(job.reports[rank], takes_fewer_steps=True)
     assert job.remarks() == []
+
+
+def test_a_worker_whose_uploads_are_slow_is_no_straggler():
+    job = History()
+    for second in range(61):
+        slow = report(second, second, 0.5 * second, push_seconds=0.4 * second)
+        job.add(status(worker(0, report(second, second, 0.5 * second)), worker(1, slow)), second)
+    assert job.remarks() == [Remark(1, "slow link; the others wait 40 % of their time for it")]
+
+
+def test_each_joiner_is_announced_once_when_it_begins_to_train():
+    job, progress, lines = History(), Progress(), []
+    for second, step in enumerate([None, 0, 0, None, 12, 12]):
+        job.add(status(worker(0, report(second, 1)), worker(1, report(second, 1, first_step=step))), second)
+        lines += progress.lines(job)
+    assert lines == ["worker 1 begins to train at step 0", "worker 1 begins to train at step 12"]
 
 
 def test_the_worker_that_the_others_wait_for_is_named() -> None:

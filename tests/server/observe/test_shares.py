@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec import structs
 
 from kvstore.network.report import Report
-from kvstore.server.observe.shares import Spent, holding_back, spent
+from kvstore.server.observe.shares import Spent, holding_back, shares_text, spent
+from tests.server.observe.job import worker
 
 
 def reports(*workers: tuple[float, float, float]) -> tuple[dict[int, Report], dict[int, Report]]:
@@ -53,3 +55,16 @@ def test_a_worker_that_has_just_come_has_no_shares_yet() -> None:
     del before[1]
     after[0] = Report(seconds=1.0)  # another process has its place
     assert spent(before, after) == {}
+
+
+@pytest.mark.parametrize(
+    ("samples", "text"),
+    [
+        ([0, 0], ""),
+        ([30, 0, 10], "worker 0 trained on 75 % of the samples, worker 2 on 25 %"),
+        ([999, 1], "worker 0 trained on over 99 % of the samples, worker 1 on under 1 %"),
+    ],
+)
+def test_shares_of_the_samples(samples, text):
+    workers = [structs.replace(worker(rank, None), samples=count) for rank, count in enumerate(samples)]
+    assert shares_text(workers) == text

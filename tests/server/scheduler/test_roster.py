@@ -43,6 +43,16 @@ def process(node: str, rank: int | None, now: float) -> Process:
     return Process(node, register, now)
 
 
+def test_a_slot_counts_the_samples_of_all_its_workers() -> None:
+    table = table_in("vacant")
+    slot = table.workers[0]
+    for node, samples in ("a", 5), ("b", 7), ("c", 1):
+        table.occupy(slot, Event.REPLACE, process(node, 0, 0.0), 0.0)
+        slot.report = Report(samples=samples)
+        table.apply(slot, Event.VACATE, 0.0)
+    assert slot.status(0.0).samples == 13
+
+
 @pytest.mark.parametrize(("state", "event"), list(product(PATHS, Event)))
 def test_every_event_in_every_state(state: str, event: Event) -> None:
     table = table_in(state)

@@ -135,7 +135,7 @@ def test_a_layer_reinitialized_with_other_seeds_becomes_that_of_rank_0(make_job,
     first, second = make_job(2, 1).parallel(train)
     assert_same(first, second, 1e-3 if binding == "delayed" else 0)
     assert (first - linear(70, 70, 7).weight).norm() < 0.05 * first.norm()
-    assert [text for text in warnings_in(caplog) if "worker 0" in text] == warnings_in(caplog) != []
+    assert [text for text in warnings_in(caplog) if "rank 0" in text or "worker 0" in text] == warnings_in(caplog) != []
 
 
 @pytest.mark.parametrize("binding", ["LocalSteps", "delayed", "servers"])
@@ -162,7 +162,7 @@ def test_after_a_load_on_one_rank_all_continue_from_rank_0(make_job, binding, ed
     first, second = make_job(2, 1).parallel(train)
     assert_same(first, second)
     assert (first - model(1 - editing)[2].weight).norm() < 0.1 * first.norm()
-    assert [text.startswith(f"worker {editing} changed '0.weight'") for text in warnings_in(caplog)] == [True]
+    assert [text.startswith(f"rank {editing} changed '0.weight'") for text in warnings_in(caplog)] == [True]
 
 
 @pytest.mark.parametrize("binding", ["DistributedOptimizer", "servers"])
