@@ -77,10 +77,11 @@ def test_only_workers_under_the_flag_are_patched():
     inherited = {"KVSTORE_LOCAL_STEPS": "{}"}
     for environment in (
         plan(local_steps="").environment(W0, 1, inherited),
-        plan().environment(Process(Role.SERVER, 0), 1, inherited),
         joined_environment({}, inherited),
     ):
         assert not environment.keys() & {"PYTHONPATH", "KVSTORE_LOCAL_STEPS"}
+    server = plan().environment(Process(Role.SERVER, 0), 1, {})
+    assert "PYTHONPATH" not in server and server["KVSTORE_LOCAL_STEPS"] == "{}", "it only words its remedies by it"
 
 
 @pytest.mark.slow
