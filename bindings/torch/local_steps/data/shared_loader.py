@@ -136,12 +136,13 @@ class SharedLoader:
         """Return the `epoch` of a step in the current round, for the framework bindings."""
         return self._samples.epochs_at(step)
 
-    def count_intervals(self, share: float) -> Callable[[], int]:
+    def count_intervals(self, share: float, is_common: bool) -> Callable[[], int]:
         """Return a function that counts the completed intervals of this share of `epochs`, for the framework bindings.
 
-        As after `LocalSteps.add_interval`, no straggler skips the end of one. Every process calls it.
+        `is_common`: as after `LocalSteps.add_interval`, no straggler skips the end of one. Every process calls it.
         """
-        self._link.run(lambda worker: worker.add_interval(share))
+        if is_common:
+            self._link.run(lambda worker: worker.add_interval(share))
         return lambda: self._samples.plan.intervals_at(self._link.steps, share)
 
     def set_epoch(self, epoch: int) -> None:
